@@ -7,7 +7,7 @@
 #[path = "machine/nfs.rs"]
 mod nfs;
 
-use disco_model::ids::{ClusterId, NodeId};
+use disco_model::base::ids::{ClusterId, NodeId};
 use disco_os::{
     syscall,
     syscall::{HeldChild, Identity, Program},
@@ -16,7 +16,7 @@ use disco_provider::{
     unit,
     unit::{Beginning, NodeConfig},
 };
-use disco_runner::{cgroup, cgroup::Cgroups};
+use disco_runner::cgroups::{groups, groups::Cgroups};
 use proto::v1::{self, read_reply::Result as Reply, read_request::Query, write_request::Op};
 use std::{
     fs::{self, File},
@@ -302,14 +302,14 @@ fn groups_inside_groups() {
     let mut group = PathBuf::new();
     for inner in ["a/b", "c"] {
         group = cgroups.make("1", None, None).expect("the group is new").0;
-        cgroup::enter(&group, pid).expect("the group accepts a process");
+        groups::enter(&group, pid).expect("the group accepts a process");
         let deep = group.join(inner);
         fs::create_dir_all(&deep).expect("this process may create groups inside");
         move_to(&deep);
-        assert_eq!(cgroup::members(&group), [pid]);
-        cgroup::remove_empty(group.parent().expect("the node's group exists"));
+        assert_eq!(groups::members(&group), [pid]);
+        groups::remove_empty(group.parent().expect("the node's group exists"));
         assert!(deep.exists(), "a group with a running process must stay");
-        move_to(&cgroup::own().expect("the machine has control groups"));
+        move_to(&groups::own().expect("the machine has control groups"));
     }
     task.kill().and_then(|()| task.wait()).expect("the process is a child of this process");
     cgroups.remove(&group).expect("the group has no processes");

@@ -39,7 +39,7 @@ impl Admission {
         let share = if is_short { SHORT_SHARE } else { 1 };
         let known = if is_short { limits.connections_when_short.min(limits.connections_max) } else { limits.connections_max };
         // A node that cannot report counts as lost, so it has a place even while memory is short.
-        let known = known + (limits.peers.0)() * if is_short { 1 } else { disco_model::limits::CONNECTIONS_PER_NODE };
+        let known = known + (limits.peers.0)() * if is_short { 1 } else { disco_model::base::limits::CONNECTIONS_PER_NODE };
         let reduced = |places: usize| places.div_ceil(share);
         let capacity = Capacity {
             awaiting_client_hello: reduced(limits.awaiting_client_hello_max),

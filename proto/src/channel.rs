@@ -64,7 +64,7 @@ impl Default for ChannelLimits {
             request_timeout: Duration::from_secs(10),
             ping_interval: Duration::from_secs(2),
             ping_timeout: Duration::from_secs(3),
-            message_bytes_max: disco_model::limits::LARGE_MESSAGE_BYTES_MAX,
+            message_bytes_max: disco_model::base::limits::LARGE_MESSAGE_BYTES_MAX,
         }
     }
 }

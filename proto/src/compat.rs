@@ -2,7 +2,7 @@
 //! text. These releases do not change any more, so neither do the texts here.
 
 use crate::v1;
-use disco_model::ids::NodeId;
+use disco_model::base::ids::NodeId;
 
 /// The service that a line of a plan adds or changes.
 pub fn planned_service(change: &v1::PlannedChange) -> Option<&str> {

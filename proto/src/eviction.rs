@@ -18,7 +18,7 @@ const NEW_FOR: Duration = Duration::from_secs(1);
 /// The connection of a member or an administrator counts as idle after this long without an open request.
 const IDLE: Duration = Duration::from_secs(5);
 /// The maximum number of remembered sources. A source is remembered when a member or an administrator connects from it.
-const REMEMBERED_SOURCES_MAX: usize = disco_model::limits::NODES_MAX + 32;
+const REMEMBERED_SOURCES_MAX: usize = disco_model::base::limits::NODES_MAX + 32;
 /// Subtracted from the load of a remembered source, so that its connections are evicted later than others. This lets members
 /// reconnect even if unknown callers from many different sources fill the port.
 const REMEMBERED_SOURCE_CREDIT: i32 = 4;

@@ -11,7 +11,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use disco_model::limits::LARGE_MESSAGE_BYTES_MAX;
+use disco_model::base::limits::LARGE_MESSAGE_BYTES_MAX;
 use tonic::{Status, body::Body, server::NamedService};
 use tower_service::Service;
 

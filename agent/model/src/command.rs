@@ -5,29 +5,37 @@
 //! permits its kind. `tests/commands` records the bytes and the kind of every command.
 
 use super::{
-    admin::{Issuer, PublicKey},
-    authority::{CertificateStatus, Stage},
-    builds::{Architectures, BuildOrder},
-    certificate::CertificateChange,
-    container::Image,
-    digest::Digest,
-    docker::DockerSeen,
-    ids::{NodeId, OperationId, RequestId},
-    ingress::VisitorTrouble,
-    instance::{EndReason, InstanceDesired, InstanceState},
-    node::{NodeState, Role},
-    notice::Posted,
-    project::{self, Project},
-    script::Declaration,
-    service::ServiceSpec,
-    service_record::Rollout,
-    settings::SettingsChange,
-    task::{TaskNumber, TaskSeen},
-    token::{Credential, TokenKey, TokenLabels},
+    base::{
+        digest::Digest,
+        ids::{NodeId, OperationId, RequestId},
+    },
+    cluster::{
+        admin::{Issuer, PublicKey},
+        authority::{CertificateStatus, Stage},
+        node::{NodeState, Role},
+        notice::Posted,
+        settings::SettingsChange,
+        token::{Credential, TokenKey, TokenLabels},
+    },
+    machines::instance::{EndReason, InstanceDesired, InstanceState},
+    network::{certificate::CertificateChange, ingress::VisitorTrouble},
+    projects::{
+        builds::{Architectures, BuildOrder},
+        project,
+        project::Project,
+        script::Declaration,
+    },
+    services::{
+        container::Image,
+        docker::DockerSeen,
+        service::ServiceSpec,
+        service_record::Rollout,
+        task::{TaskNumber, TaskSeen},
+    },
     topic::Topic,
-    volume::VolumeChange,
+    volumes::volume::VolumeChange,
 };
-pub use super::{change::ProjectChange, joiner::Joiner};
+pub use super::{cluster::joiner::Joiner, projects::change::ProjectChange};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -353,7 +361,7 @@ pub enum Command {
         #[n(0)]
         node: NodeId,
         #[n(1)]
-        offer: Box<crate::share::Offer>,
+        offer: Box<crate::cluster::share::Offer>,
     },
     /// Removes a pushed image by its full name.
     #[n(96)]
@@ -425,7 +433,7 @@ pub enum Command {
     ServiceMigrate(#[n(0)] String),
     /// Tasks or nodes follow the load (kind 8).
     #[n(230)]
-    Load(#[n(0)] super::load::LoadChange),
+    Load(#[n(0)] super::machines::load::LoadChange),
     /// What a node sees of its Docker (kind 8).
     #[n(220)]
     NodeDocker {
@@ -472,7 +480,7 @@ pub enum Command {
         by: Issuer,
         /// Kind 8.
         #[n(3)]
-        scope: Option<super::admin::Scope>,
+        scope: Option<super::cluster::admin::Scope>,
     },
     /// Revokes either a listed administrator (by name) or a certificate that was never listed (by id).
     #[n(71)]
@@ -489,14 +497,14 @@ pub enum Command {
         #[n(0)]
         node: NodeId,
         #[n(1)]
-        step: super::condition::RoomStep,
+        step: super::cluster::condition::RoomStep,
     },
     #[n(241)]
     NodePortInUse {
         #[n(0)]
         node: NodeId,
         #[n(1)]
-        found: super::link::PortInUse,
+        found: super::network::link::PortInUse,
     },
 }
 
@@ -568,7 +576,7 @@ impl Command {
             Configure(change) => change.kind(),
             BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | ImageSet { architectures: Some(_), .. } => 8,
             Launch { parameters, .. } if !parameters.is_empty() => 4,
-            AdminIssue { scope: Some(_), .. } => super::admin::Scope::KIND,
+            AdminIssue { scope: Some(_), .. } => super::cluster::admin::Scope::KIND,
             TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } | AdminIssue { .. } => 6,
             Scale(_) | KvSet { .. } | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) => 1,
             InstanceSet { .. } | Destroy | Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) => 1,

@@ -1,6 +1,9 @@
 //! What exists only for release 69c97c8, which knows one project and has a command for each change to it.
 
-use super::{change::ProjectChange, command::Command, project::Project};
+use super::{
+    command::Command,
+    projects::{change::ProjectChange, project::Project},
+};
 
 impl Command {
     /// Returns the log command for a change within a project. Older builds know only the first project, and use dedicated commands for most

@@ -1,6 +1,6 @@
 //! Events for users and scripts. Their names are those of `disco.d.ts` (`EventName`).
 
-use super::project::Project;
+use super::projects::project::Project;
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 

@@ -4,32 +4,44 @@
 //! depends on durable data is emitted only after the `Persisted` input for that data.
 
 use super::{
-    authority::{Authorities, CertificateStatus, NextKeys},
-    backup::PlainBackup,
-    certificate::{CertificateCall, Certified},
-    comparison::StateFacts,
-    condition::Condition,
-    container::Image,
-    copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep, PruneError, PruneOrder},
-    copy_progress::CopyProgress,
-    disk::{DiskAnswer, DiskCall, DiskOrder},
-    dns::DnsCall,
-    docker::DockerSeen,
-    drain_order::DrainOrders,
-    ids::{MemberId, NodeId, OperationId, Ticket},
-    ingress::{IngressTable, VisitorTrouble},
-    instance::{Attached, InstanceSeen},
-    link::LinkTable,
-    load::Counters,
-    log_drain::DrainTrouble,
-    network::NetworkLimit,
-    notice::Notice,
-    project::Project,
+    base::ids::{MemberId, NodeId, OperationId, Ticket},
+    cluster::{
+        authority::{Authorities, CertificateStatus, NextKeys},
+        condition::Condition,
+        notice::Notice,
+        state_comparison::StateFacts,
+    },
+    machines::{
+        instance::{Attached, InstanceSeen},
+        load::Counters,
+    },
+    network::{
+        certificate::{CertificateCall, Certified},
+        dns::DnsCall,
+        ingress::{IngressTable, VisitorTrouble},
+        link::LinkTable,
+        table::NetworkLimit,
+    },
+    projects::{
+        project::Project,
+        script::{ScriptCall, ScriptReport},
+    },
     query::{Answer, LaunchRequest, LogFacts, ManagerAddress, Peer, Principal, Report, Request},
-    runner::OldProcess,
-    script::{ScriptCall, ScriptReport},
-    sleep::{Demand, Supply},
-    task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    services::{
+        container::Image,
+        docker::DockerSeen,
+        drain_order::DrainOrders,
+        log_drain::DrainTrouble,
+        runner::OldProcess,
+        sleep::{Demand, Supply},
+        task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    },
+    volumes::{
+        backup_options::PlainBackup,
+        copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep, PruneError, PruneOrder},
+        copy_progress::CopyProgress,
+        disk::{DiskAnswer, DiskCall, DiskOrder},
+    },
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, sync::Arc, vec::Vec};
 use core::net::IpAddr;
@@ -229,7 +241,7 @@ pub enum Input {
     OldProcesses(Vec<OldProcess>),
     /// All limits at which this node refuses connections now. Sent after each change.
     NetworkLimits(Vec<NetworkLimit>),
-    ShareTrouble(crate::share::ShareTrouble),
+    ShareTrouble(crate::cluster::share::ShareTrouble),
     /// The same from `discod ingress`.
     VisitorTroubles(Vec<VisitorTrouble>),
     /// Replaces the earlier list for this service.
@@ -271,7 +283,7 @@ pub enum Input {
     Shutdown,
     /// Like `Shutdown`, but this process then executes another version of the program. The tasks always keep running in this case.
     Restart,
-    /// The program that ran on trial was confirmed (`agent/model/src/program.rs`).
+    /// The program that ran on trial was confirmed (`agent/model/src/cluster/program.rs`).
     Confirmed,
 }
 
@@ -385,7 +397,7 @@ pub enum Effect {
         id: u64,
         call: ProviderCall,
         /// The value of `secret::PROVIDER`.
-        script: Option<super::secret::SecretValue>,
+        script: Option<super::projects::secret::SecretValue>,
     },
     /// Tell the node with this id and address to open or close a disk; answered by one `Provided { id }`.
     OrderDisk {

@@ -1,9 +1,11 @@
 //! The ways in which a cluster differs from its desired state, as `disco status` lists them. Nodes are given by their names.
 
 use super::{
-    coded::coded,
-    copy_record::restore_command,
-    units::{rough, size, utc},
+    base::{
+        codes::coded,
+        units::{rough, size, utc},
+    },
+    volumes::copy_record::restore_command,
 };
 use alloc::{format, string::String, vec::Vec};
 use core::fmt;
@@ -117,7 +119,7 @@ pub const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it ma
 
 impl Problem {
     pub fn set_aside(node: String, had_writes: bool) -> Problem {
-        let folder = super::comparison::SET_ASIDE.into();
+        let folder = super::cluster::state_comparison::SET_ASIDE.into();
         if had_writes { Problem::WritesSetAside { node, folder } } else { Problem::StateSetAside { node, folder } }
     }
 
@@ -280,7 +282,7 @@ impl fmt::Display for Problem {
                 write!(
                     f,
                     "node {node} runs no tasks, because its files take more than its share of {}: {remedy}",
-                    crate::units::size(*disk)
+                    crate::base::units::size(*disk)
                 )
             }
             NodeClockWrong { node, ahead_ms } => {

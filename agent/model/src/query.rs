@@ -1,37 +1,46 @@
 //! Requests to a replica, and its answers.
 
 use super::{
-    admin::Admins,
-    authority::{Authorities, NextKeys, Stage},
-    backup::PlainBackup,
-    certificate::CertificateView,
+    base::{
+        digest::Digest,
+        ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
+    },
+    cluster::{
+        admin::Admins,
+        authority::{Authorities, NextKeys, Stage},
+        node::{NodeRecord, Role, TaskUsers},
+        token::{ShownToken, TokenLabels, TokenRecord},
+    },
     command::Command,
-    copy_progress::CopyProgress,
-    digest::Digest,
-    disk::{DiskRecord, WantedDisks},
     event::Event,
-    ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
-    image::ImageView,
-    instance::{InstanceRecord, ProviderView},
-    local_files::WantedFiles,
-    node::{NodeRecord, Role, TaskUsers},
-    open_port::OpenPort,
-    planned::PlannedChange,
+    machines::instance::{InstanceRecord, ProviderView},
+    network::{certificate::CertificateView, open_port::OpenPort},
     problem::Problem,
-    project::Project,
+    projects::{
+        permissions::Rights,
+        plan_line::PlannedChange,
+        project::Project,
+        secret::{SecretValue, TaskSecrets},
+        version::{Draft, PlanOf, VersionView},
+    },
     refusal::Reason,
-    rights::Rights,
-    runner::OldProcess,
-    secret::{SecretValue, TaskSecrets},
-    service_record::ServiceRecord,
-    task::{Orders, TaskNumber, TaskRecord},
-    token::{ShownToken, TokenLabels, TokenRecord},
+    services::{
+        image::ImageView,
+        runner::OldProcess,
+        service_record::ServiceRecord,
+        task::{Orders, TaskNumber, TaskRecord},
+    },
     topic::Topic,
-    version::{Draft, PlanOf, VersionView},
-    volume::{GivenUpVolume, LeftCopies, VolumeView},
+    volumes::{
+        backup_options::PlainBackup,
+        copy_progress::CopyProgress,
+        disk::{DiskRecord, WantedDisks},
+        local_files::WantedFiles,
+        volume::{GivenUpVolume, LeftCopies, VolumeView},
+    },
 };
 pub use super::{
-    comparison::LogPosition,
+    cluster::state_comparison::LogPosition,
     report::{LogFacts, ManagerAddress, Report},
 };
 use alloc::{
@@ -53,7 +62,7 @@ pub enum Principal {
     Deploy(Project, Option<Rights>),
     /// A client whose certificate allows it only to watch the cluster.
     Reader,
-    /// A node that asks for one of its tasks (`model::key_socket`).
+    /// A node that asks for one of its tasks (`model::projects::key_socket`).
     Task(NodeId, TaskNumber),
     /// A project's script on the leader of this term: the script's writes take effect only in that term.
     Script {
@@ -180,7 +189,7 @@ pub enum Op {
     /// The leader encrypts `secrets` into `run`.
     Run {
         project: Project,
-        run: Box<super::change::Run>,
+        run: Box<super::projects::change::Run>,
         secrets: BTreeMap<String, SecretValue>,
     },
 }
@@ -328,7 +337,7 @@ pub struct Plan {
     /// See `ScriptReport::builds`.
     pub builds: BTreeMap<String, String>,
     /// `None`: the upgrade is not finished, so no node builds.
-    pub node_builds: Option<super::builds::PlannedBuilds>,
+    pub node_builds: Option<super::projects::builds::PlannedBuilds>,
     /// See `Declaration::missing_files`.
     pub local_files: Vec<WantedFiles>,
     /// The ports that the services of all projects need open after the change.
@@ -339,7 +348,7 @@ pub struct Plan {
     /// The images for `Draft::images`. `None`: the upgrade is not finished, so the cluster takes no `Op::Apply`.
     pub images: Option<BTreeMap<String, Digest>>,
     /// The services of `Scope::only`, by their full names. `None`: the upgrade is not finished, so a `Scope` has no effect.
-    pub chosen: Option<BTreeMap<String, super::service::ServiceSpec>>,
+    pub chosen: Option<BTreeMap<String, super::services::service::ServiceSpec>>,
 }
 
 /// Where a node can get an image without a registry.
@@ -419,9 +428,9 @@ pub enum View {
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
     History(Vec<VersionView>),
-    Containers(Vec<super::docker_api::ContainerView>),
+    Containers(Vec<super::services::docker_api::ContainerView>),
     /// `None`: no `cluster.deploy` names the project.
-    Deploy(Option<alloc::boxed::Box<super::deploy::DeployView>>),
+    Deploy(Option<alloc::boxed::Box<super::projects::deploy::DeployView>>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -440,7 +449,7 @@ pub struct StatusView {
     pub cluster_name: String,
     pub leader: Option<NodeId>,
     pub desired_nodes: u32,
-    pub node_range: Option<super::load::NodeRange>,
+    pub node_range: Option<super::machines::load::NodeRange>,
     pub managers: u32,
     pub nodes: Vec<NodeRecord>,
     pub instances: Vec<InstanceRecord>,
@@ -517,7 +526,7 @@ pub struct ProjectView {
     pub keys: usize,
     /// The version in force, as `disco history` counts.
     pub number: Option<u32>,
-    pub failed: Option<Box<super::rollback::FailedVersion>>,
+    pub failed: Option<Box<super::projects::rollback::FailedVersion>>,
 }
 
 /// A service with its tasks.

@@ -2,7 +2,7 @@
 //!
 //! Each refusal has one of the [`CODES`]. If a caller can act on names or limits, it has a [`Reason`] too.
 
-use super::coded::coded;
+use super::base::codes::coded;
 use alloc::string::String;
 use core::fmt;
 

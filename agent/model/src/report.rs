@@ -2,16 +2,16 @@
 //! answers say about the Raft log.
 
 use super::{
-    authority::CertificateStatus,
-    comparison::{LogPosition, StateFacts},
-    condition::Condition,
-    docker::DockerSeen,
-    ids::{MemberId, NodeId},
-    network::NetworkLimit,
-    node::TaskUsers,
-    runner::OldProcess,
-    share::Offer,
-    task::TaskSeen,
+    base::ids::{MemberId, NodeId},
+    cluster::{
+        authority::CertificateStatus,
+        condition::Condition,
+        node::TaskUsers,
+        share::Offer,
+        state_comparison::{LogPosition, StateFacts},
+    },
+    network::table::NetworkLimit,
+    services::{docker::DockerSeen, runner::OldProcess, task::TaskSeen},
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};

@@ -1,6 +1,6 @@
 //! The topic of a command. It decides which clients may request the command, and what the leader does once the command is applied.
 
-use super::project::Project;
+use super::projects::project::Project;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Topic {

@@ -3,7 +3,7 @@
 #![warn(unreachable_pub)]
 
 pub mod ingress;
-pub mod life;
+pub mod lifecycle;
 pub mod links;
 pub mod renewal;
 mod share;

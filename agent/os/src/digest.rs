@@ -1,6 +1,6 @@
 //! SHA-256 of programs, and of the data of images.
 
-use disco_model::digest::Digest as ImageDigest;
+use disco_model::base::digest::Digest as ImageDigest;
 use ring::digest::{self, Context, SHA256};
 use std::{
     fs::File,

@@ -1,8 +1,8 @@
 //! Tests a file system, and measures what takes its space.
 
 use disco_model::{
-    condition::{DiskState, NodeDisk},
-    runner::DiskUse,
+    cluster::condition::{DiskState, NodeDisk},
+    services::runner::DiskUse,
 };
 use rustix::fs::StatVfsMountFlags;
 use std::{

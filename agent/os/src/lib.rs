@@ -12,6 +12,7 @@ pub mod digest;
 pub mod disk;
 pub mod folder;
 pub mod frame;
+pub mod free_space;
 pub mod helpers;
 pub mod lock_file;
 pub mod machine;
@@ -27,7 +28,6 @@ pub mod process;
 pub mod reserve;
 #[cfg(target_os = "linux")]
 pub mod resident;
-pub mod room;
 pub mod socket_path;
 pub mod syscall;
 #[cfg(target_os = "linux")]

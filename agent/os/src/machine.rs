@@ -1,6 +1,6 @@
 //! The name and the size of this machine, and how busy it is.
 
-use disco_model::limits::NAME_BYTES_MAX;
+use disco_model::base::limits::NAME_BYTES_MAX;
 use std::{fs, thread};
 
 /// The length of one tick in proc_stat(5), in microseconds.

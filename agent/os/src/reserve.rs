@@ -1,7 +1,7 @@
 //! A file that only takes space, and gives it back piece by piece when the disk is full.
 
-use crate::room;
-use disco_model::limits::DISK_RESERVE_BYTES;
+use crate::free_space;
+use disco_model::base::limits::DISK_RESERVE_BYTES;
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::Errno,
@@ -32,7 +32,7 @@ impl Reserve {
     /// Takes the whole reserve, if the disk has room. Without one, only a full disk is worse, so errors do not count.
     pub fn fill(&self) {
         if let Some((file, _)) =
-            self.open().filter(|(file, length)| *length < DISK_RESERVE_BYTES && room::left(file).is_ok_and(|left| left > 0))
+            self.open().filter(|(file, length)| *length < DISK_RESERVE_BYTES && free_space::left(file).is_ok_and(|left| left > 0))
         {
             let _ = fallocate(&file, FallocateFlags::empty(), 0, DISK_RESERVE_BYTES);
         }
@@ -49,7 +49,7 @@ impl Reserve {
     /// Call it before a few small writes. Gives a piece back if they would fail, and fills the reserve again once there is room.
     pub fn make_way(&self) {
         let Some((file, length)) = self.open() else { return };
-        if room::left(&file).is_ok_and(|left| left > 0) {
+        if free_space::left(&file).is_ok_and(|left| left > 0) {
             return self.fill();
         }
         // Only an attempt tells how many of the free blocks this user may take.

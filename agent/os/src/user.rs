@@ -1,7 +1,7 @@
 //! Finds users by name in /etc/passwd and /etc/group. The released binary is linked statically, so it cannot use other sources of users.
 
 use crate::{syscall, syscall::Identity};
-use disco_model::{
+use disco_model::services::{
     service::{USER_NUMBERS, USER_SHARED},
     task::TaskOrder,
 };
@@ -151,7 +151,7 @@ fn look_up(wanted: &str, users: &str, groups: &str) -> Option<User> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::{service::ServiceSpec, task::TaskNumber};
+    use disco_model::services::{service::ServiceSpec, task::TaskNumber};
 
     #[test]
     fn a_user_has_its_own_group_and_those_that_list_it() {

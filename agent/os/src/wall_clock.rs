@@ -1,6 +1,6 @@
 //! The machine's wall clock.
 
-use disco_model::schedule::Zone;
+use disco_model::services::schedule::Zone;
 use std::{
     env, fs,
     path::Path,

@@ -12,8 +12,8 @@ use super::{
     wall_ms,
 };
 use disco_model::{
-    admin::NotAdmitted,
-    ids::{ClusterId, NodeId},
+    base::ids::{ClusterId, NodeId},
+    cluster::admin::NotAdmitted,
     io::Access,
     query::Principal,
 };
@@ -141,10 +141,11 @@ mod tests {
     use super::*;
     use crate::{Authority, new_key, public_key};
     use disco_model::{
-        admin::{AdminAccess, PublicKey},
-        authority::{Authorities, Certificate},
-        project::Project,
-        rights::Rights,
+        cluster::{
+            admin::{AdminAccess, PublicKey},
+            authority::{Authorities, Certificate},
+        },
+        projects::{permissions::Rights, project::Project},
     };
 
     const CLUSTER: ClusterId = ClusterId(1);

@@ -8,10 +8,11 @@
 
 use super::{PkiError, ca_digest, identity::Subject};
 use disco_model::{
-    ids::{ClusterId, NodeId},
-    limits::{ADMIN_CERTIFICATE_TTL_MS, CERTIFICATE_BACKDATE_MS, CERTIFICATE_TTL_MS},
-    project::Project,
-    rights::Rights,
+    base::{
+        ids::{ClusterId, NodeId},
+        limits::{ADMIN_CERTIFICATE_TTL_MS, CERTIFICATE_BACKDATE_MS, CERTIFICATE_TTL_MS},
+    },
+    projects::{permissions::Rights, project::Project},
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

@@ -4,7 +4,7 @@ use super::{
     PkiError,
     identity::{Identity, Subject},
 };
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use rustls::{
     SignatureScheme,
     crypto::WebPkiSupportedAlgorithms,

@@ -1,7 +1,7 @@
 //! What exists only for release 69c97c8. `Expected::Unproven` belongs to it, too.
 
 use super::JoinToken;
-use disco_model::token::ShownToken;
+use disco_model::cluster::token::ShownToken;
 
 /// The token of an older client, which sends the secret itself instead of a signature.
 pub fn sent_token(secret: &str) -> ShownToken {

@@ -1,6 +1,6 @@
 //! Why a certificate, key or request is refused. Each message names the refused thing.
 
-use disco_model::ids::{ClusterId, NodeId};
+use disco_model::base::ids::{ClusterId, NodeId};
 
 /// An error about a certificate, a key or a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,9 +6,8 @@
 
 use super::{PkiError, new_key, pem};
 use disco_model::{
-    authority::{Authorities, Certificate},
-    codec,
-    codec::DecodeError,
+    base::{codec, codec::DecodeError},
+    cluster::authority::{Authorities, Certificate},
     io::Keyring,
 };
 use disco_os::{plain_file, process};
@@ -241,7 +240,7 @@ fn failed(operation: &'static str, path: PathBuf) -> impl FnOnce(io::Error) -> F
 mod tests {
     use super::*;
     use crate::{Authority, public_key};
-    use disco_model::ids::{ClusterId, NodeId};
+    use disco_model::base::ids::{ClusterId, NodeId};
     use std::os::unix::fs::PermissionsExt;
 
     fn ring() -> Keyring {

@@ -5,10 +5,12 @@ use super::{
     wall_ms,
 };
 use disco_model::{
-    authority::{Authorities, Certificate, NextKeys},
-    ids::{ClusterId, NodeId},
+    base::{
+        ids::{ClusterId, NodeId},
+        limits::{ADMIN_CERTIFICATE_TTL_MS, CERTIFICATE_TTL_MS},
+    },
+    cluster::authority::{Authorities, Certificate, NextKeys},
     io::{Access, Keyring},
-    limits::{ADMIN_CERTIFICATE_TTL_MS, CERTIFICATE_TTL_MS},
     query::Admission,
 };
 use rustls::{

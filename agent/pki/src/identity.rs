@@ -9,9 +9,8 @@
 
 use super::PkiError;
 use disco_model::{
-    ids::{ClusterId, NodeId},
-    project::Project,
-    rights::Rights,
+    base::ids::{ClusterId, NodeId},
+    projects::{permissions::Rights, project::Project},
 };
 use std::fmt;
 use x509_parser::{extensions::GeneralName, prelude::X509Certificate};

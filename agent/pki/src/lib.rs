@@ -18,12 +18,12 @@ mod check;
 mod compat;
 mod csr;
 mod error;
-mod expected;
 mod files;
 #[cfg(test)]
 mod handshakes;
 mod identity;
 pub mod pem;
+mod server_identity;
 mod token;
 mod trust;
 mod verify;
@@ -34,14 +34,14 @@ pub(crate) use ca::ca_cluster;
 pub use compat::sent_token;
 pub use csr::{check_csr, new_csr, new_key, public_key};
 pub use error::PkiError;
-pub use expected::{Expected, Managers};
 pub use files::{FilesError, ImageFiles, KeyFiles};
 pub use identity::{Identity, Subject};
+pub use server_identity::{Expected, Managers};
 pub use token::{BadToken, FetchPass, JoinToken, Purpose, TokenProof};
 pub use trust::Trust;
 pub use verify::{CaDigest, joiner_tls};
 
-use disco_model::ids::{AdminId, NodeId};
+use disco_model::base::ids::{AdminId, NodeId};
 use disco_os::wall_clock::wall_ms;
 use ring::{
     digest::{SHA256, digest},

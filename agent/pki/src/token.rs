@@ -8,7 +8,7 @@
 //! plain text, so a shell script can send it in an HTTP header. It allows only the download of programs.
 
 use super::sha256;
-use disco_model::{
+use disco_model::cluster::{
     authority::Certificate,
     token::{ShownToken, TokenKey},
 };

@@ -12,12 +12,11 @@ use super::{
     public_key, wall_ms,
 };
 use disco_model::{
-    authority::{Authorities, Certificate, CertificateStatus, NextKeys},
-    ids::{ClusterId, NodeId},
+    base::ids::{ClusterId, NodeId},
+    cluster::authority::{Authorities, Certificate, CertificateStatus, NextKeys},
     io::{Access, Keyring},
-    project::Project,
+    projects::{permissions::Rights, project::Project},
     query::Admission,
-    rights::Rights,
 };
 use rustls::{
     SignatureScheme,

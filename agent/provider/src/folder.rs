@@ -17,7 +17,7 @@
 //! content. So a folder with a regular name is always complete.
 
 use super::{ProviderError, file};
-use disco_model::ids::{ClusterId, OperationId};
+use disco_model::base::ids::{ClusterId, OperationId};
 use disco_os::{folder, process};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -28,7 +28,7 @@ use std::{
 };
 
 /// How many tombstones are kept. Those with the lowest ordinals are removed first.
-const TOMBSTONES_KEPT: usize = disco_model::limits::NODES_MAX;
+const TOMBSTONES_KEPT: usize = disco_model::base::limits::NODES_MAX;
 /// If a log is larger than this when its instance starts, only its last `LOG_BYTES_MAX / 2` bytes are kept.
 const LOG_BYTES_MAX: u64 = 1024 * 1024;
 /// Size of one write when a program is copied.

@@ -3,7 +3,7 @@
 
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError};
 use disco_model::{
-    instance::{Attached, InstanceSeen, InstanceState},
+    machines::instance::{Attached, InstanceSeen, InstanceState},
     query::LaunchRequest,
 };
 use std::{

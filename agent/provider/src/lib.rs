@@ -22,12 +22,14 @@ pub use hosts::{Host, HostsProvider};
 pub use local::{LocalProvider, address_of};
 
 use disco_model::{
-    causes::with_causes,
-    disk::{DiskAnswer, DiskCall},
-    ids::{ClusterId, OperationId},
-    instance::{Attached, InstanceSeen, InstanceState},
+    base::{
+        error_chain::with_causes,
+        ids::{ClusterId, OperationId},
+    },
     io::{Provided, ProviderCall},
+    machines::instance::{Attached, InstanceSeen, InstanceState},
     query::LaunchRequest,
+    volumes::disk::{DiskAnswer, DiskCall},
 };
 use std::{collections::BTreeMap, io, path::PathBuf};
 

@@ -9,12 +9,14 @@ use super::{
     folder::{self, Contents, Folder, InstanceFile, Instances},
 };
 use disco_model::{
-    ids::{ClusterId, OperationId},
-    instance::{Attached, InstanceSeen, InstanceState},
-    limits,
-    node::PORT,
+    base::{
+        ids::{ClusterId, OperationId},
+        limits,
+    },
+    cluster::node::PORT,
+    machines::instance::{Attached, InstanceSeen, InstanceState},
     query::LaunchRequest,
-    runner::VOLUMES,
+    services::runner::VOLUMES,
 };
 use disco_os::{probe, process::ProcessRecord, socket_path::SocketPath, syscall::SIGKILL};
 use futures_lite::{

@@ -5,10 +5,12 @@
 
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, aws, first_operation};
 use disco_model::{
-    ids::{ClusterId, OperationId},
-    instance::{Attached, InstanceSeen, InstanceState, parameter::SEEDS},
-    limits::NAME_BYTES_MAX,
-    node::PORT,
+    base::{
+        ids::{ClusterId, OperationId},
+        limits::NAME_BYTES_MAX,
+    },
+    cluster::node::PORT,
+    machines::instance::{Attached, InstanceSeen, InstanceState, parameter::SEEDS},
     query::LaunchRequest,
 };
 use serde_json::{Value, json};

@@ -5,8 +5,8 @@
 //! it picks up changes to the list. An unreadable list is not an error: the other seeds may be enough.
 
 use disco_model::{
-    limits::{SEED_LIST_BYTES_MAX, SEEDS_MAX},
-    seeds::{is_list, seed_address},
+    base::limits::{SEED_LIST_BYTES_MAX, SEEDS_MAX},
+    cluster::seeds::{is_list, seed_address},
 };
 use disco_os::{helpers, plain_file, syscall};
 use std::{

@@ -8,7 +8,7 @@
 //! put links there, and root would follow them, for example into /etc. Work in that folder is done as this user, with
 //! [`AS_NODE`]. Root's own files are in folders that only root can write to.
 
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use disco_os::digest::Digest;
 use std::net::IpAddr;
 
@@ -417,7 +417,7 @@ mod tests {
 
     /// The folder with the runner's program. Only root may write there, because root runs this program.
     const RUNNER_PROGRAMS: &str = "/usr/local/lib/disco";
-    use disco_model::service::{USER_INGRESS, USER_SHARED};
+    use disco_model::services::service::{USER_INGRESS, USER_SHARED};
 
     fn digest() -> Digest {
         Digest::parse(&"ab".repeat(32)).expect("64 digits")

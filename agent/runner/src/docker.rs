@@ -1,6 +1,6 @@
 //! Sends a fixed set of GET requests to Docker. Its socket means root, so a daemon with fewer rights than the runner gets only the answers.
 
-use disco_model::{docker::DockerQuery, runner::LinkAnswer};
+use disco_model::services::{docker::DockerQuery, runner::LinkAnswer};
 use disco_os::{frame, resident};
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use smol::Async;

@@ -3,7 +3,7 @@
 //! The runner itself does not read archives. It passes the connection on which a layer arrives to a short-lived child
 //! (`drivers::images::unpack`).
 
-use disco_model::{digest::Digest, runner::LayerAnswer};
+use disco_model::{base::digest::Digest, services::runner::LayerAnswer};
 use disco_os::{
     folder::delete,
     frame, process, syscall,

@@ -1,4 +1,4 @@
-//! Kills tasks whose lease has expired, even if the daemon hangs or is gone. A lease (`model::lease`) is a time-limited permission to run,
+//! Kills tasks whose lease has expired, even if the daemon hangs or is gone. A lease (`model::volumes::lease`) is a time-limited permission to run,
 //! which the node renews by reaching the leader. A task needs a lease if the cluster may restore its volumes on another node, because two
 //! copies of such a task must never run at once.
 //!
@@ -9,8 +9,8 @@
 use super::record::TaskFile;
 use async_io::Timer;
 use disco_model::{
-    lease::{LAPSED, Lease},
-    service::ServiceSpec,
+    services::service::ServiceSpec,
+    volumes::lease::{LAPSED, Lease},
 };
 use disco_os::{helpers, process, syscall::SIGKILL};
 use rustix::time::{ClockId, clock_gettime};

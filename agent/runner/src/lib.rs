@@ -9,70 +9,46 @@
 
 #![warn(unreachable_pub)]
 
-mod alarm;
 pub mod archives;
-mod background;
-mod building;
-pub mod cgroup;
-mod check;
-mod compat;
+pub mod cgroups;
 pub mod container;
 pub mod copies;
-pub mod copying;
-mod disks;
 pub mod docker;
-mod exec;
+mod health;
 pub mod layers;
 pub mod lease;
-pub mod links;
-mod listening;
 mod message;
-pub mod mover;
-mod output;
-mod packets;
-mod pause;
-mod pipe;
-mod ports;
-mod probe;
+pub mod network;
 pub mod record;
-mod recorded;
 pub mod renewal;
-mod running;
-mod scope;
+mod running_task;
+mod setup;
 mod share;
 mod shutdown;
-mod stage;
-mod start;
 pub mod storage;
 mod supervisor;
-pub mod sweep;
-mod switching;
 pub mod task_logs;
-mod usage;
+pub mod tasks;
 mod volume_data;
-mod waiting;
-mod watch;
 
-pub use disco_model::runner::RUNNER_PID;
-pub use recorded::end_recorded;
-pub use scope::group_of_tasks;
+pub use cgroups::scope::group_of_tasks;
+pub use disco_model::services::runner::RUNNER_PID;
+pub use tasks::orphans::end_recorded;
 
 use self::{
-    cgroup::Cgroups,
-    container::switch::{SharedSwitch, Switch},
+    cgroups::{groups::Cgroups, scope::Scope},
+    container::network::switch::{SharedSwitch, Switch},
     message::{Message, Stopped},
-    output::Output,
     record::Tasks,
     renewal::{Inherited, Wish},
-    scope::Scope,
-    stage::Means,
+    setup::context::Means,
     supervisor::Supervisor,
+    task_logs::output::Output,
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    digest::Digest,
-    ids::NodeId,
-    runner::{NodeInfo, Renewal, Reply, Request},
+    base::{digest::Digest, ids::NodeId},
+    services::runner::{NodeInfo, Renewal, Reply, Request},
 };
 use disco_os::{
     helpers,
@@ -127,7 +103,7 @@ pub enum Starter {
 impl Setting {
     fn socket(&self) -> PathBuf {
         match &self.starter {
-            Starter::Daemon(_) => self.folder.join(disco_model::runner::SOCKET),
+            Starter::Daemon(_) => self.folder.join(disco_model::services::runner::SOCKET),
             Starter::ServiceManager { socket, .. } => socket.clone(),
         }
     }
@@ -228,7 +204,7 @@ impl Prepared {
         if let Err(error) = helpers::unblock(move || layers::delete_damaged(&damaged)).await {
             log::error!("cannot delete damaged layers of images: {error}");
         }
-        if let Err(error) = copying::resume_all(folder.clone()).await {
+        if let Err(error) = copies::process::resume_all(folder.clone()).await {
             log::error!("cannot resume the tasks that were paused for a copy: {error}");
         }
         let lease = lease::NodeLease::read(&folder);
@@ -240,7 +216,7 @@ impl Prepared {
         let mut supervisor = Supervisor::new(node, means, switch.clone(), output.clone(), spawner.clone(), messages.clone());
         supervisor.adopt().await;
         // This ends at once on a node without root or nftables, which has no switch either.
-        let _watching = spawner.spawn(switching::watch_firewall(switch.clone(), folder));
+        let _watching = spawner.spawn(network::switch::watch_firewall(switch.clone(), folder));
         // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed. Closing them also makes the old mover exit.
         drop(former_output);
         asker.into_iter().for_each(renewal::report_done);
@@ -312,17 +288,19 @@ async fn serve(
         Ok(Some(Request::Hello(node))) => attend(connection, node, stream, spawner, messages).await,
         Ok(Some(Request::Exec(order))) => serve_exec(&stream, order, None, &messages).await,
         Ok(Some(Request::ExecAs { order, user })) => serve_exec(&stream, order, Some(user), &messages).await,
-        Ok(Some(Request::Usage)) => answer(&stream, running(&messages).await, usage::of_tasks).await,
+        Ok(Some(Request::Usage)) => answer(&stream, running(&messages).await, tasks::usage::of_tasks).await,
         Ok(Some(Request::Disks)) => {
             let (asked, written) = async_channel::bounded(1);
             let _ = messages.send(Message::Written { answer: asked }).await;
-            let served = answer(&stream, written.recv().await.unwrap_or_default(), move |tasks| disks::test(top(&layers), &tasks)).await;
+            let served =
+                answer(&stream, written.recv().await.unwrap_or_default(), move |tasks| storage::disk_report::test(top(&layers), &tasks))
+                    .await;
             // An idle node asks this all the time.
             let _ = syscall::release_code_pages();
             served
         }
         Ok(Some(Request::NetworkTrouble)) => disco_os::frame::send(&mut &*stream, &switch.trouble()).await,
-        Ok(Some(Request::DiskUse)) => answer(&stream, layers, |layers| disks::usage(top(&layers))).await,
+        Ok(Some(Request::DiskUse)) => answer(&stream, layers, |layers| storage::disk_report::usage(top(&layers))).await,
         Ok(Some(Request::IsFilled(path))) => answer(&stream, path, |path| disco_os::disk::is_filled(path.as_ref()).unwrap_or(true)).await,
         Ok(Some(Request::Layer { digest, bytes, below })) => {
             let _ = messages.send(Message::Unpacking).await;
@@ -345,7 +323,7 @@ async fn serve(
             });
             disco_os::frame::send(&mut &*stream, &missing.await).await
         }
-        Ok(Some(Request::Link(request))) => links::serve(&stream, request, daemon, &switch, &messages).await,
+        Ok(Some(Request::Link(request))) => network::links::serve(&stream, request, daemon, &switch, &messages).await,
         Ok(Some(Request::Docker { socket, query })) => Box::pin(docker::serve(&stream, Path::new(&socket), query)).await,
         Ok(Some(Request::Volume { cluster, name, number, work, size, device })) => {
             let _ = messages.send(Message::Unpacking).await;
@@ -402,15 +380,15 @@ async fn running(messages: &Sender<Message>) -> Vec<record::TaskFile> {
 /// Runs a program of `disco exec` or `disco run`.
 async fn serve_exec(
     stream: &Async<UnixStream>,
-    order: disco_model::runner::ExecOrder,
+    order: disco_model::services::runner::ExecOrder,
     user: Option<String>,
     messages: &Sender<Message>,
 ) -> io::Result<()> {
     let (answer, beside) = async_channel::bounded(1);
     let _ = messages.send(Message::Exec { task: order.task, answer }).await;
     let beside = beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into()));
-    let (task, is_single) = (order.task, beside.as_ref().is_ok_and(exec::Beside::is_single));
-    let served = exec::serve(stream, beside, order, user).await;
+    let (task, is_single) = (order.task, beside.as_ref().is_ok_and(tasks::exec::Beside::is_single));
+    let served = tasks::exec::serve(stream, beside, order, user).await;
     if is_single {
         let _ = messages.send(Message::Unneeded { task, if_unused: false }).await;
     }

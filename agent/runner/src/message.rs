@@ -1,8 +1,8 @@
 //! The messages to the supervisor, the runner's main loop. They come from the daemon's connection and from the runner's own async tasks.
 
-use super::{cgroup::Cgroups, exec::Beside, packets::Lost, record::TaskFile, renewal::Wish};
+use super::{cgroups::groups::Cgroups, record::TaskFile, renewal::Wish, task_logs::packets::Lost, tasks::exec::Beside};
 use async_channel::{Receiver, Sender};
-use disco_model::{
+use disco_model::services::{
     container::ImageConfig,
     runner::{NodeInfo, Reply},
     task::{TaskCall, TaskEvent, TaskNumber},
@@ -48,7 +48,7 @@ pub(crate) enum Message {
         built: Result<(), String>,
     },
     Written {
-        answer: Sender<Vec<crate::disks::Written>>,
+        answer: Sender<Vec<crate::storage::disk_report::Written>>,
     },
     /// Asks for the records of the running tasks.
     Running {

@@ -6,13 +6,13 @@
 //! task that might still be running.
 
 use disco_model::{
-    codec,
-    container::ImageConfig,
-    ids::NodeId,
-    limits,
-    network::{Address, Attachment},
-    service::{RestartPolicy, single_of},
-    task::{Exit, TaskEvent, TaskNumber, TaskOrder},
+    base::{codec, ids::NodeId, limits},
+    network::table::{Address, Attachment},
+    services::{
+        container::ImageConfig,
+        service::{RestartPolicy, single_of},
+        task::{Exit, TaskEvent, TaskNumber, TaskOrder},
+    },
 };
 use disco_os::{folder, plain_file, process, process::ProcessRecord, reserve::Reserve};
 use minicbor::{Decode, Encode};

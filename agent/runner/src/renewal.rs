@@ -11,8 +11,8 @@
 //! The new program gets all privileges of the runner. So only a process that already has these privileges may request a renewal. On a
 //! machine where Disco is installed as a system service, the runner runs as root, so root may request a renewal but the daemon may not.
 
-use super::{output::Output, watch};
-use disco_model::runner::Renewal;
+use super::{task_logs::output::Output, tasks::watch};
+use disco_model::services::runner::Renewal;
 use disco_os::{frame, helpers, probe, process, syscall};
 use futures_lite::FutureExt;
 use smol::Async;

@@ -9,7 +9,7 @@ use super::{
     record::{self, TaskFile, Tasks},
 };
 use async_channel::Sender;
-use disco_model::task::SHUT_DOWN;
+use disco_model::services::task::SHUT_DOWN;
 use disco_os::{helpers, process, syscall};
 use futures_lite::FutureExt;
 use smol::{Async, Timer};

@@ -5,37 +5,44 @@
 //! records.
 
 use super::{
-    building::Building,
-    check::Checks,
-    container::{
-        self,
-        switch::{SharedSwitch, Switch},
-    },
-    exec::Beside,
-    listening, message,
+    container,
+    container::network::switch::{SharedSwitch, Switch},
+    health::check::Checks,
+    message,
     message::{Message, Shutdown, Stopped},
-    output::{Moving, Output},
-    packets::Lost,
-    pipe,
-    ports::Reserved,
     record::{TAKES_OVER, TaskFile},
     renewal::Wish,
-    running,
-    running::Running,
+    running_task,
+    running_task::Running,
+    setup::{
+        context::{Means, Request, Started},
+        ports::Reserved,
+    },
     share, shutdown,
-    stage::{Means, Request, Started},
-    start,
-    watch::{StopWish, Watched},
+    task_logs::{
+        output::{Moving, Output},
+        packets::Lost,
+        pipe,
+    },
+    tasks::{
+        exec::Beside,
+        open_ports,
+        pending::Building,
+        start,
+        watch::{StopWish, Watched},
+    },
 };
 use crate::task_logs;
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    container::ImageConfig,
-    ids::NodeId,
-    migration::awaits_program,
-    runner::{NodeInfo, Reply},
-    share::{Share, ShareTrouble},
-    task::{Exit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber},
+    base::ids::NodeId,
+    cluster::share::{Share, ShareTrouble},
+    services::{
+        container::ImageConfig,
+        migration::awaits_program,
+        runner::{NodeInfo, Reply},
+        task::{Exit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber},
+    },
 };
 use disco_os::{helpers, syscall::ProcessHandle, user::Users};
 use futures_lite::FutureExt;
@@ -164,7 +171,7 @@ impl Supervisor {
                         self.stop(task, StopWish::KILL).await;
                     }
                 }
-                Message::Hold { volume, on, answer } => drop(answer.try_send(running::hold(&mut self.running, volume, on).await)),
+                Message::Hold { volume, on, answer } => drop(answer.try_send(running_task::hold(&mut self.running, volume, on).await)),
                 Message::Cgroups(answer) => drop(answer.try_send(self.means.cgroups.clone())),
                 Message::OwnFolders(answer) => drop(answer.try_send(self.means.own.to_vec())),
                 Message::Exec { task, answer } => {
@@ -581,13 +588,13 @@ impl Supervisor {
             }
             let shorten = async {
                 match direct {
-                    Some(log) => crate::compat::keep_short(log).await,
+                    Some(log) => crate::task_logs::compat::keep_short(log).await,
                     None => std::future::pending().await,
                 }
             };
             let look = async {
                 if let Some(messages) = looks {
-                    listening::watch(pid, first_pause, |ports| drop(messages.try_send(Message::Listening(number, ports)))).await;
+                    open_ports::watch(pid, first_pause, |ports| drop(messages.try_send(Message::Listening(number, ports)))).await;
                 }
                 std::future::pending().await
             };

@@ -1,15 +1,16 @@
 //! Measures, deletes, copies or imports the data of a volume, without starting a container.
 
 use super::{
-    container::volumes,
-    copying, layers,
+    container::volumes::folders,
+    copies::process,
+    layers,
     message::Message,
     storage::{delete, device, disk, look},
 };
 use async_channel::Sender;
 use disco_model::{
-    ids::ClusterId,
-    runner::{VOLUMES, VolumeAnswer, VolumeData, VolumeWork},
+    base::ids::ClusterId,
+    services::runner::{VOLUMES, VolumeAnswer, VolumeData, VolumeWork},
 };
 use disco_os::{frame, helpers};
 use smol::Async;
@@ -40,7 +41,7 @@ pub(super) async fn serve(
     // A folder of the node can only be copied. For other work, `path_of` refuses its name.
     let of_node = Some(name).filter(|name| name.starts_with('/') && work == VolumeWork::Copy);
     let name = if of_node.is_some() { NODE_FOLDER } else { name };
-    let path = match provided.and_then(|()| volumes::path_of(runner, cluster, name, number)) {
+    let path = match provided.and_then(|()| folders::path_of(runner, cluster, name, number)) {
         Ok(path) => path,
         Err(why) => return frame::send(&mut &*stream, &VolumeAnswer::Refused(why)).await,
     };
@@ -61,7 +62,7 @@ pub(super) async fn serve(
             if let Some(around) = path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;
             }
-            let status = copying::copy(runner, stream, path.into_os_string(), of_node, number, messages).await?;
+            let status = process::copy(runner, stream, path.into_os_string(), of_node, number, messages).await?;
             // `status` is set only if the copy process failed. The daemon needs no error reply, because it notices that the connection ends
             // early.
             if let Some(status) = status {

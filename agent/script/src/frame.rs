@@ -13,7 +13,7 @@ use std::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use disco_model::limits::{SCRIPT_FRAME_BYTES_MAX, SCRIPT_INPUT_BYTES_MAX};
+use disco_model::base::limits::{SCRIPT_FRAME_BYTES_MAX, SCRIPT_INPUT_BYTES_MAX};
 use disco_os::frame;
 
 /// Where a script's modules come from.

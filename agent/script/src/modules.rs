@@ -11,7 +11,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use disco_model::limits::SCRIPT_SOURCE_BYTES_MAX;
+use disco_model::base::limits::SCRIPT_SOURCE_BYTES_MAX;
 
 /// The module that exports the environment variables of the `disco apply` process: `import { TAG } from "disco/env"`. `disco` generates
 /// this module and sends it with the others.

@@ -1,6 +1,6 @@
 //! Reads the monotonic clock and the wall clock. Code in `logic/` never reads a clock, but gets the time as an argument.
 
-use disco_model::ids::Now;
+use disco_model::base::ids::Now;
 use disco_os::wall_clock::wall_ms;
 use std::time::{Duration, Instant};
 

@@ -5,12 +5,14 @@
 
 use disco_core::logic::seal::Sealer;
 use disco_model::{
-    codec,
-    codec::DecodeError,
-    ids::{ClusterId, NodeId},
-    link::LinkTable,
+    base::{
+        codec,
+        codec::DecodeError,
+        ids::{ClusterId, NodeId},
+    },
+    network::link::LinkTable,
     query::ManagerAddress,
-    task::{Orders, TaskOrder},
+    services::task::{Orders, TaskOrder},
 };
 use disco_os::{lock_file, lock_file::LockError, plain_file, process};
 use minicbor::{Decode, Encode};
@@ -24,7 +26,7 @@ use std::{
 
 /// The size limit for all files except the store. The largest of these files is `assignment`, which holds the node's orders from the leader
 /// (`limits::LARGE_MESSAGE_BYTES_MAX`).
-const FILE_BYTES_MAX: u64 = 2 * disco_model::limits::LARGE_MESSAGE_BYTES_MAX as u64;
+const FILE_BYTES_MAX: u64 = 2 * disco_model::base::limits::LARGE_MESSAGE_BYTES_MAX as u64;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DataDirError {
@@ -259,7 +261,7 @@ fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Dat
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::{
+    use disco_model::projects::{
         project::Project,
         secret::{SecretName, SecretValue},
     };

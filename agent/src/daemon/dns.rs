@@ -2,7 +2,7 @@
 
 use crate::drivers::inbox::ReplicaHandle;
 use disco_model::{
-    project::Project,
+    projects::project::Project,
     query::{Answer, Principal, Request},
 };
 use futures_lite::future::block_on;

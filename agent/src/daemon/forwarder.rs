@@ -1,11 +1,11 @@
 //! `discod links` and `discod ingress`: the processes that forward the connections of services and visitors. The daemon or the runner starts
 //! them (`disco_os::resident`), so users need not run these commands.
 
-use super::{
+use super::process::{
     detach::{Detached, detach},
     telemetry,
 };
-use disco_model::runner::Resident;
+use disco_model::services::runner::Resident;
 use disco_net::{ingress, links};
 use disco_os::{resident::Life, syscall};
 use lexopt::{Arg, Parser, ValueExt};

@@ -3,7 +3,7 @@
 
 use crate::drivers::api::Api;
 use disco_model::{
-    authority::Authorities,
+    cluster::authority::Authorities,
     io::{Input, Keyring},
 };
 use disco_pki::{FilesError, KeyFiles, PkiError, Subject, Trust};

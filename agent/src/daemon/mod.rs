@@ -4,41 +4,31 @@ mod address;
 mod clock;
 pub mod config;
 mod data_dir;
-pub mod detach;
 mod dns;
-mod error_text;
-mod forming;
 mod forwarder;
-mod image;
-mod join;
 mod keys;
-mod memory;
-mod offer;
-mod origin;
-mod provide;
-mod pump;
+mod load_shedding;
+mod main_loop;
+pub mod process;
+mod provider_calls;
 pub mod relay;
-mod replica_config;
 pub mod run;
 mod runner;
 mod saved_state;
 mod script;
 mod self_test;
 mod server;
-mod service_manager;
-mod shed;
-mod signals;
-pub mod telemetry;
+mod startup;
 mod upgrade;
 
 use crate::drivers;
 use disco_core::logic::replica::Build;
-use disco_model::runner::Resident;
+use disco_model::services::runner::Resident;
 use disco_runner::{
     archives::{fill, unpack},
     container,
     copies::child,
-    mover,
+    task_logs::writer,
 };
 use std::process::ExitCode;
 
@@ -48,7 +38,7 @@ pub fn main(build: Build) -> ExitCode {
     match arguments.next() {
         Some(argument) if argument == "__script" => disco_script::child_main(),
         Some(argument) if argument == "__container" => container::main(arguments.next()),
-        Some(argument) if argument == "__mover" => mover::main(),
+        Some(argument) if argument == "__mover" => writer::main(),
         Some(argument) if argument == "__fetch" => drivers::images::fetch::main(),
         Some(argument) if argument == "__unpack" => unpack::main(arguments),
         Some(argument) if argument == "__fill" => fill::main(arguments),

@@ -9,30 +9,37 @@ use super::{
     clock::Clock,
     config::{Config, ConfigError, Invocation, ProviderConfig, help, manual},
     data_dir::{DataDir, DataDirError, Identity},
-    detach::{Detached, detach},
-    error_text,
-    forming::{self, Formed},
-    image::{Image, ImageError},
-    join::{self, Applicant, JoinError},
     keys::{Keys, KeysError},
-    memory,
-    origin::{self, OriginError},
-    provide::Provider,
-    pump::{Ended, Pump},
-    replica_config::replica_config,
+    load_shedding,
+    main_loop::{Ended, Pump},
+    process::{
+        detach::{Detached, detach},
+        error_text, memory,
+        service_manager::ServiceManager,
+        signals,
+        signals::{Signal, Signals},
+        telemetry,
+    },
+    provider_calls::Provider,
     saved_state::SavedState,
     script,
     self_test::SelfTest,
     server::{ListenError, Server},
-    service_manager::ServiceManager,
-    shed,
-    signals::{self, Signal, Signals},
-    telemetry,
-    upgrade::{self, Program, with_own_program},
+    startup::{
+        first_node,
+        first_node::OriginError,
+        formation,
+        formation::Formed,
+        image::{Image, ImageError},
+        join,
+        join::{Applicant, JoinError},
+        replica_config::replica_config,
+    },
+    upgrade,
+    upgrade::{Program, with_own_program},
 };
 use crate::drivers::{
-    api::first_apply,
-    api::{Api, KeySockets},
+    api::{Api, KeySockets, first_apply},
     docker::DockerWatch,
     images,
     images::Images,
@@ -50,18 +57,16 @@ use disco_core::logic::{
     seal::Sealer,
 };
 use disco_model::{
-    condition::Condition,
-    ids::{ClusterId, NodeId},
+    base::ids::{ClusterId, NodeId},
+    cluster::{condition::Condition, node::OnStop},
     io::{Input, Keyring, Restored},
-    node::OnStop,
     problem::JOIN_AGAIN,
-    runner::NodeInfo,
+    services::runner::NodeInfo,
 };
 use disco_net::{ingress::Ingress, links, links::Links};
 use disco_os::{helpers, machine, syscall, syscall::Resource};
 use disco_pki::{CallerVerifier, FilesError, JoinToken, KeyFiles, PkiError, Trust};
-use disco_provider::ProviderError;
-use disco_provider::aws::AwsConfig;
+use disco_provider::{ProviderError, aws::AwsConfig};
 use futures_lite::{
     FutureExt,
     future::{BoxedLocal, block_on, or},
@@ -253,7 +258,7 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
     let name = config.name.clone().unwrap_or_else(machine::name);
     let image = Image::of(config)?;
     if config.originate && config.seeds.is_empty() {
-        return Ok(origin::originate(data_dir, config, image.as_ref(), name)?);
+        return Ok(first_node::originate(data_dir, config, image.as_ref(), name)?);
     }
     let token = config.join_token()?.map(|token| token.expose().parse().expect("the config checked it"));
     let token: Option<JoinToken> = token.or_else(|| image.as_ref().map(|image| image.token.clone()));
@@ -264,9 +269,9 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
     if !config.originate {
         return Ok(join::join(applicant, &config.seeds).await?);
     }
-    match forming::look_around(applicant, config, image.as_ref(), spawner).await? {
+    match formation::look_around(applicant, config, image.as_ref(), spawner).await? {
         Formed::Joined(identity) => Ok(*identity),
-        Formed::Originate => Ok(origin::originate(data_dir, config, image.as_ref(), name)?),
+        Formed::Originate => Ok(first_node::originate(data_dir, config, image.as_ref(), name)?),
     }
 }
 
@@ -396,7 +401,7 @@ fn begin(
         },
     };
     let (script, scripted) = script::open(handle.clone(), setting);
-    let server = Server::listen(&config, &data_dir, &keys.trust, &api, shed::room(script.clone()), links.clone())?;
+    let server = Server::listen(&config, &data_dir, &keys.trust, &api, load_shedding::room(script.clone()), links.clone())?;
 
     if damage.is_some() {
         runtime.fetches.keep_all();
@@ -412,7 +417,7 @@ fn begin(
         spawner: spawner.clone(),
         lasting: damage,
     };
-    let key_sockets = KeySockets::new(data_dir.file(disco_model::key_socket::FOLDER));
+    let key_sockets = KeySockets::new(data_dir.file(disco_model::projects::key_socket::FOLDER));
     let saved = SavedState::open(data_dir, identity, &key)?;
     let own_address = advertised.clone();
     let setup = replica_config(&config, &saved, &keys.trust, advertised, keyring, &program)?;

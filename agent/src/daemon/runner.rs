@@ -7,12 +7,12 @@
 //! SOCKET switch to this executable, while its tasks keep running. Only a user who has the same privileges as the runner may request this
 //! switch.
 
-use super::{
+use super::process::{
     detach::{Detached, detach},
     telemetry,
 };
 use crate::drivers::runtime::renew::{Renewed, renew};
-use disco_model::runner::RUNNER_PID;
+use disco_model::services::runner::RUNNER_PID;
 use disco_os::{digest::Digest, process::ProcessRecord, syscall, user};
 use disco_runner::{Prepared, Setting, Starter, end_recorded, renewal, renewal::Inherited};
 use lexopt::{Arg, Parser, ValueExt};

@@ -3,7 +3,7 @@
 
 use super::data_dir::{DataDir, DataDirError, Identity};
 use disco_core::logic::seal::Sealer;
-use disco_model::{io::Input, query::ManagerAddress, task::Orders};
+use disco_model::{io::Input, query::ManagerAddress, services::task::Orders};
 
 pub(super) struct SavedState {
     data_dir: DataDir,

@@ -1,19 +1,19 @@
 //! Tests this node's disks and processes again and again, and tells the replica what is wrong. Deletes unused images when room is short.
 
 use crate::drivers::{
+    disk_space::Room,
     inbox::ReplicaHandle,
-    room::Room,
     runtime::{Fetches, exec::RunnerHandle},
 };
 use async_io::Timer;
 use disco_model::{
-    condition::{Condition, DiskState, NodeDisk},
+    base::limits::{CONDITIONS_MAX, DISK_AMPLE_BYTES, DISK_FULL_PERCENT, DISK_SHORT_PERCENT, SELF_TEST_EVERY_MS},
+    cluster::condition::{Condition, DiskState, NodeDisk},
     io::Input,
-    limits::{CONDITIONS_MAX, DISK_AMPLE_BYTES, DISK_FULL_PERCENT, DISK_SHORT_PERCENT, SELF_TEST_EVERY_MS},
-    runner::Resident,
+    services::runner::Resident,
 };
 use disco_net::{ingress::Ingress, links::Links};
-use disco_os::{disk, helpers, reserve::Reserve, room, syscall};
+use disco_os::{disk, free_space, helpers, reserve::Reserve, syscall};
 use futures_lite::{FutureExt, future::zip};
 use proto::{Spawner, with_timeout};
 use std::{
@@ -132,17 +132,17 @@ impl SelfTest {
     }
 
     fn free(&self) -> u64 {
-        room::size(&self.data_dir).map_or(0, |(_, free)| free)
+        free_space::size(&self.data_dir).map_or(0, |(_, free)| free)
     }
 
     /// How many bytes a push, a pull or a copy lacks.
     fn missing(&self) -> Option<u64> {
-        self.room.missing(File::open(&self.data_dir).and_then(room::left).ok()?)
+        self.room.missing(File::open(&self.data_dir).and_then(free_space::left).ok()?)
     }
 
     /// No version and no copy is deleted if all of them together would not be enough.
     async fn wants_room(&self, is_short: bool) -> Option<Want> {
-        let (all, free) = room::size(&self.data_dir).ok()?;
+        let (all, free) = free_space::size(&self.data_dir).ok()?;
         let short_of = (all / 100 * u64::from(100 - DISK_SHORT_PERCENT)).checked_sub(free).filter(|_| is_short && free < DISK_AMPLE_BYTES);
         let wants = [(self.missing(), Want::Awaited), (short_of, Want::Short)];
         wants.iter().find_map(|(bytes, _)| *bytes)?;

@@ -1,8 +1,8 @@
 //! The sockets on which a node answers: its port, and `control.sock` for callers on the same machine.
 
-use super::{config::Config, data_dir::DataDir, pump::Ended};
+use super::{config::Config, data_dir::DataDir, main_loop::Ended};
 use crate::drivers::api::{Api, NodeHealth};
-use disco_model::limits;
+use disco_model::base::limits;
 use disco_net::links::Links;
 use disco_pki::Trust;
 use futures_lite::future::or;

@@ -10,14 +10,14 @@
 
 use async_channel::{Receiver, Sender, TrySendError};
 use disco_model::{
-    digest::Digest,
-    ids::Ticket,
+    base::{digest::Digest, ids::Ticket, limits},
     io::Input,
-    limits,
-    project::Project,
+    projects::{
+        project::Project,
+        secret::{SecretValue, TaskSecrets},
+    },
     query::{Answer, ImageSources, Principal, Request},
-    secret::{SecretValue, TaskSecrets},
-    task::TaskNumber,
+    services::task::TaskNumber,
 };
 use std::{
     collections::BTreeMap,

@@ -3,7 +3,7 @@
 //! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others read `text`, and Discord reads `content`.
 //! Programs read the other fields. `docs/json.md` describes all of them.
 
-use disco_model::notice::{Line, Notice, shown};
+use disco_model::cluster::notice::{Line, Notice, shown};
 use disco_os::helpers;
 use serde_json::{Value, json};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Stores the `discod` binaries ("programs") that upgrades send to this node, and chooses which program runs.
 //!
-//! In the data dir, `programs/SHA256/discod` is a program, and `programs/record` says which one runs (`model::program`). The machine's
+//! In the data dir, `programs/SHA256/discod` is a program, and `programs/record` says which one runs (`model::cluster::program`). The machine's
 //! service manager always starts the originally installed program. That program then replaces itself with the chosen program through
 //! execve(2), so the process keeps its pid and the tasks keep running. A new program first runs on trial. If the upgrade does not confirm
 //! it within the trial time, an alarm signal kills the process, and the node returns to the previous program. The kernel keeps the alarm
@@ -9,8 +9,8 @@
 use super::artifacts::Artifacts;
 use async_channel::Receiver;
 use disco_model::{
-    codec,
-    program::{Programs, Start, Trial},
+    base::codec,
+    cluster::program::{Programs, Start, Trial},
 };
 use disco_os::{
     digest::{Digest, Hasher},

@@ -1,6 +1,6 @@
 //! Runs the provider's script on the leader. Its executor exists only during a call, so a leader at rest has none.
 
-use disco_model::{ids::ClusterId, secret::SecretValue};
+use disco_model::{base::ids::ClusterId, projects::secret::SecretValue};
 use disco_script::{ProviderModule, ProviderScript};
 use std::sync::{Mutex, PoisonError};
 

@@ -2,7 +2,7 @@
 //! accept every server.
 
 use crate::daemon::{AnyServer, Daemon};
-use disco_model::ids::NodeId;
+use disco_model::base::ids::NodeId;
 use disco_pki::{Authority, KeyFiles};
 use proto::{Channel, ChannelLimits, Spawner, v1};
 use rustls::{

@@ -1,6 +1,6 @@
 //! Tests with real daemons: the certificate authority is replaced while the cluster keeps running.
 
-use disco_model::authority::Certificate;
+use disco_model::cluster::authority::Certificate;
 use disco_pki::{KeyFiles, ca_digest};
 use proto::v1::{self, write_request::Op};
 use testkit::{

@@ -1,6 +1,6 @@
 //! Tests how nodes form a cluster when they are given only their config files.
 
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use disco_pki::{Authority, ImageFiles, JoinToken};
 use proto::v1;
 use std::{fs, net::TcpListener, path::Path};

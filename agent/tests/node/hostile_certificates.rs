@@ -2,10 +2,12 @@
 //! worker or a removed node. Also tests managers that send messages in the name of another manager.
 
 use disco_model::{
-    codec,
-    ids::{ClusterId, NodeId},
+    base::{
+        codec,
+        ids::{ClusterId, NodeId},
+        limits::{ADMIN_CERTIFICATE_TTL_MS, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
+    },
     io::Keyring,
-    limits::{ADMIN_CERTIFICATE_TTL_MS, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
 };
 use disco_pki::{Authority, node_of, random_bytes};
 use futures_lite::{future::or, stream};

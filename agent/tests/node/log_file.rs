@@ -3,8 +3,8 @@
 //! The log goes to stderr, which all tests in one process share. So each test starts this program again as a child process, with
 //! `LOG_FILE_CHILD` set, and the child writes the log.
 
-use agent::daemon::telemetry;
-use disco_model::limits::LOG_FILE_BYTES_MAX;
+use agent::daemon::process::telemetry;
+use disco_model::base::limits::LOG_FILE_BYTES_MAX;
 use std::{
     env, fs,
     fs::OpenOptions,

@@ -342,7 +342,7 @@ fn a_node_that_leaves_stays_until_its_heir_has_the_pushed_images() {
             }
         }
     });
-    let digest: disco_model::digest::Digest = pushed.expect("the node takes the image").digest.parse().expect("it is a digest");
+    let digest: disco_model::base::digest::Digest = pushed.expect("the node takes the image").digest.parse().expect("it is a digest");
 
     // On this line, the copy takes longer than the handover of the vote.
     relay.delay(60);

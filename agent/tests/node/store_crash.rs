@@ -5,7 +5,7 @@
 
 use agent::drivers::store::{Expect, Store, StoreError, spawn};
 use disco_model::{
-    ids::MemberId,
+    base::ids::MemberId,
     io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
 };
 use disco_os::{syscall, syscall::Resource};

@@ -4,7 +4,7 @@ use super::{
     spec::Flag,
     table::{self, Spec},
 };
-use disco_model::{duration::TIME_HELP, roff::ManualPage};
+use disco_model::{base::duration::TIME_HELP, roff::ManualPage};
 use std::fmt::Write as _;
 
 const PURPOSE: &str = "runs the services of a Compose file or a cluster.js, on one machine or many";

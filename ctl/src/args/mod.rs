@@ -12,8 +12,8 @@ pub mod units;
 
 pub use table::Command;
 
-use crate::{compose::reading::Adjustments, terminal::message::Failure};
-use disco_model::spelling::nearest;
+use crate::{compose::read_options::Adjustments, terminal::message::Failure};
+use disco_model::base::spelling::nearest;
 use spec::ParsedArguments;
 use std::{ffi::OsString, path::PathBuf};
 use table::Spec;

@@ -4,7 +4,7 @@ use crate::terminal::{
     local_time::{self, LocalTime},
     message::Failure,
 };
-use disco_model::duration::duration_ms;
+use disco_model::base::duration::duration_ms;
 
 /// A start time, relative to now or absolute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

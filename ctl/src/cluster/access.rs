@@ -8,7 +8,7 @@ use crate::{
     folder::context::{ClusterFile, Context, Identity, JOURNAL},
     terminal::message::Failure,
 };
-use disco_model::{deploy::Briefing, ids::NodeId};
+use disco_model::{base::ids::NodeId, projects::deploy::Briefing};
 use disco_pki::pem;
 use serde::{Deserialize, Serialize};
 
@@ -123,7 +123,7 @@ impl Access {
 mod tests {
     use super::*;
     use crate::args::Global;
-    use disco_model::ids::ClusterId;
+    use disco_model::base::ids::ClusterId;
     use disco_pki::{Authority, new_key, public_key};
 
     fn context() -> (tempfile::TempDir, Context) {

@@ -6,10 +6,12 @@ use crate::{
     terminal::{message::Failure, meter::Meter, out::Out, text::size},
 };
 use async_channel::Sender;
-use disco_model::{image::owner, local_files::is_image_name};
+use disco_model::{services::image::owner, volumes::local_files::is_image_name};
 use futures_lite::FutureExt as _;
-use proto::v1::{self, push_progress::Progress};
-use proto::wire::refusal::code_of;
+use proto::{
+    v1::{self, push_progress::Progress},
+    wire::refusal::code_of,
+};
 use std::{
     fs::File,
     io::{self, IsTerminal as _, Read as _, stdin},

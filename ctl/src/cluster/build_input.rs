@@ -9,7 +9,7 @@ use crate::{
     },
     terminal::message::Failure,
 };
-use disco_model::builds::{CACHE, given_file, secret_path};
+use disco_model::projects::builds::{CACHE, given_file, secret_path};
 use disco_script::{Build, BuildValue};
 use flate2::{Compression, write::GzEncoder};
 use std::{

@@ -5,9 +5,9 @@ use super::{
     builder_image,
 };
 use crate::terminal::message::{ErrorCode, Failure};
-use disco_model::{
+use disco_model::projects::{
     builds::{BUILDER, GIVES, PlannedBuilds},
-    rights::Permission,
+    permissions::Permission,
 };
 use std::env::{self, consts::ARCH};
 

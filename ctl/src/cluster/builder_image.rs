@@ -5,7 +5,7 @@ use crate::{
     folder::{context::Context, programs::own_folder},
     terminal::{message::Failure, out::Out},
 };
-use disco_model::{
+use disco_model::projects::{
     builds::{BUILDER, PlannedBuilds},
     project::Project,
 };

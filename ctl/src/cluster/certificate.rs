@@ -1,7 +1,7 @@
 //! The certificate that a folder shows to the cluster, and the certificate authorities (CAs) that it trusts.
 
 use crate::{folder::context::Identity, terminal::message::Failure};
-use disco_model::authority::{Authorities, Certificate};
+use disco_model::cluster::authority::{Authorities, Certificate};
 use disco_pki::{PkiError, Trust, pem};
 use std::sync::Arc;
 

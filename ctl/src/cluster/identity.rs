@@ -9,7 +9,7 @@ use crate::{
     folder::context::{Context, Identity},
     terminal::{message::Failure, out::now_ms},
 };
-use disco_model::limits::CERTIFICATE_BACKDATE_MS;
+use disco_model::base::limits::CERTIFICATE_BACKDATE_MS;
 use disco_os::machine;
 use disco_pki::{PkiError, pem};
 use proto::v1;
@@ -53,7 +53,7 @@ pub async fn issue(context: &Context, client: &mut Client, name: &str) -> Result
         }
     };
     let csr = disco_pki::new_csr(&key).map_err(|e| damaged(&e))?;
-    let reply = client.issue_admin(csr, name, &disco_model::admin::Scope::Admin).await.map_err(|e| e.failure(what))?;
+    let reply = client.issue_admin(csr, name, &disco_model::cluster::admin::Scope::Admin).await.map_err(|e| e.failure(what))?;
     let identity = issued(&reply, &key);
     // An unusable certificate must not replace a working one.
     trust(&identity)?;
@@ -140,7 +140,7 @@ fn is_unlisted(own: &disco_pki::Identity) -> bool {
 mod tests {
     use super::*;
     use crate::{args::Global, cluster::client::tests::with_node, folder::context::ClusterFile};
-    use disco_model::{
+    use disco_model::base::{
         ids::{ClusterId, NodeId},
         limits::ADMIN_CERTIFICATE_TTL_MS,
     };

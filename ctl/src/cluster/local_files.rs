@@ -10,16 +10,15 @@ use crate::{
         context::Context,
         guard,
         modules::{ENTRY, Modules},
-        packed::{PackedFiles, place},
+        upload::{PackedFiles, place},
     },
     terminal::{message::Failure, out::Out},
 };
 use disco_model::{
-    builds::PlannedBuilds,
-    codec,
-    container::image_name,
-    local_files::{FileList, Found, volume_name},
-    project::Project,
+    base::codec,
+    projects::{builds::PlannedBuilds, project::Project},
+    services::container::image_name,
+    volumes::local_files::{FileList, Found, volume_name},
 };
 use proto::v1;
 use std::{fs, io::ErrorKind, net::SocketAddr, path::Path, sync::Arc};

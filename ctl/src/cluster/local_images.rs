@@ -17,10 +17,12 @@ use crate::{
     terminal::{message::Failure, out::Out, prompt::ask, text::plain},
 };
 use disco_model::{
-    builds::{GIVES, PlannedBuilds},
-    codec,
-    planned::PlannedChange,
-    project::Project,
+    base::codec,
+    projects::{
+        builds::{GIVES, PlannedBuilds},
+        plan_line::PlannedChange,
+        project::Project,
+    },
 };
 use disco_os::digest::Digest;
 use disco_script::Build;

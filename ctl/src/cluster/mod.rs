@@ -14,7 +14,7 @@ pub mod identity;
 pub mod local_files;
 pub mod local_images;
 mod node_builder;
-pub mod ready;
+pub mod node_count;
 pub mod rollout;
 pub mod status_watch;
 pub mod stored_images;

@@ -13,9 +13,11 @@ use crate::terminal::{
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::{
-    builds::{BuildOrder, PlannedBuilds},
-    codec,
-    project::Project,
+    base::codec,
+    projects::{
+        builds::{BuildOrder, PlannedBuilds},
+        project::Project,
+    },
 };
 use futures_lite::{FutureExt as _, future::pending};
 use proto::{

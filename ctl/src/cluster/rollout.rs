@@ -14,10 +14,12 @@ use crate::{
     },
 };
 use disco_model::{
-    migration::{migrated_by, migration_name},
     problem::Problem,
-    project::Project,
-    service::single_of,
+    projects::project::Project,
+    services::{
+        migration::{migrated_by, migration_name},
+        service::single_of,
+    },
 };
 use proto::{v1, with_timeout};
 use std::{

@@ -1,4 +1,4 @@
-//! Reads the images that lie beside a backup in its bucket ([`disco_model::stored_images`]), and pushes them to the restored cluster.
+//! Reads the images that lie beside a backup in its bucket ([`disco_model::services::image_backup`]), and pushes them to the restored cluster.
 
 use super::{archive::Archive, client::Client};
 use crate::{
@@ -7,11 +7,10 @@ use crate::{
 };
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{
-    backup::Bucket,
-    codec,
-    digest::Digest,
-    secret::SecretValue,
-    stored_images::{FOLDER, PIECE_BYTES, list_name, pieces},
+    base::{codec, digest::Digest},
+    projects::secret::SecretValue,
+    services::image_backup::{FOLDER, PIECE_BYTES, list_name, pieces},
+    volumes::backup_options::Bucket,
 };
 use disco_pki::age::Key;
 use sigv4_ec2::{Credentials, S3};

@@ -2,7 +2,7 @@
 
 use super::client::{CallError, Client};
 use crate::folder::modules::Modules;
-use disco_model::project::Project;
+use disco_model::projects::project::Project;
 use proto::v1::{self, project_write::Change};
 
 /// `cluster.deploy` sets these for its `disco apply`.

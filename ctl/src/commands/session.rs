@@ -9,7 +9,7 @@ use crate::{
         out::Out,
     },
 };
-use disco_model::project::Project;
+use disco_model::projects::project::Project;
 use proto::{Spawner, v1};
 
 pub struct ClusterSession {

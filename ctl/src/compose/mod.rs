@@ -3,7 +3,6 @@
 //! `disco` reads the file; nodes get only the result. The services of one Compose file are called a stack. A stack `blog` with the service
 //! `db` declares the service `blog-db`. The other services of the stack reach it under the name `db`.
 
-mod adjust;
 mod budget;
 mod compat;
 pub mod config;
@@ -15,12 +14,13 @@ mod load;
 mod merge;
 mod names;
 mod notes;
-pub mod reading;
+mod overrides;
+pub mod read_options;
 mod scalar;
 pub mod script;
 mod secrets;
 mod service;
-mod sides;
+mod side_services;
 mod traefik;
 mod variables;
 mod yaml;
@@ -35,12 +35,12 @@ pub use secrets::secrets_of;
 pub use service::{WatchRule, full_name};
 
 use budget::{Budget, VALUE_BYTES};
-use disco_model::limits::{NAME_BYTES_MAX, SERVICES_MAX};
+use disco_model::base::limits::{NAME_BYTES_MAX, SERVICES_MAX};
 use files::Files;
 use load::Loader;
 use names::Names;
 use notes::Notes;
-use reading::Reading;
+use read_options::Reading;
 use secrets::Secrets;
 use serde_json::{Map as Options, Value as Json};
 use service::{Service, Shared};
@@ -136,8 +136,8 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let (documents, names, variables) = open(&loader, file, reading, environment)?;
     let variables = variables.with(PROJECT_NAME, &names.variable);
     let mut top = loader.stack(documents, &variables)?;
-    adjust::override_fields(&mut top, &names.stack, &reading.adjustments, &budget)?;
-    adjust::warn_of_misplaced_options(&top, &notes);
+    overrides::override_fields(&mut top, &names.stack, &reading.adjustments, &budget)?;
+    overrides::warn_of_misplaced_options(&top, &notes);
     names.check(file, &reading.name, &variables, &notes)?;
     let name = names.stack;
     check_sections(&top, file)?;
@@ -148,9 +148,9 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     if let Some(entry) = services.0.get(SERVICES_MAX) {
         return Err(entry.place.error(format!("the stack has {} services, but a cluster has at most {SERVICES_MAX}", services.0.len())));
     }
-    let (started, inactive) = adjust::split_by_profiles(services, &name, &reading.adjustments, &variables, &notes)?;
+    let (started, inactive) = overrides::split_by_profiles(services, &name, &reading.adjustments, &variables, &notes)?;
     let document = config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
-    let (started, left_out) = sides::split(&started, &budget, &notes)?;
+    let (started, left_out) = side_services::split(&started, &budget, &notes)?;
     let secrets = Secrets::new(&name);
     let traefik = Traefik::of(&started, &left_out, reading, &secrets, &|service| full_name(&name, service));
     let [active, left_out] = [&started, &left_out].map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
@@ -181,8 +181,10 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let descriptions = services.0.iter().map(|entry| (full_name(&name, &entry.name), service::description(&name, entry))).collect();
     let restart_of = |entry: &&Entry| entry.value.field("restart")?.string().ok();
     let restarts = started.iter().filter_map(restart_of).any(|restart| ["always", "unless-stopped"].contains(&&*restart));
-    let (runs_traefik, profiles) =
-        (started.iter().any(|entry| sides::is_traefik(entry)), services.0.iter().flat_map(adjust::profiles_of).flatten().collect());
+    let (runs_traefik, profiles) = (
+        started.iter().any(|entry| side_services::is_traefik(entry)),
+        services.0.iter().flat_map(overrides::profiles_of).flatten().collect(),
+    );
     let inactive = inactive.iter().map(|entry| full_name(&name, &entry.name)).collect();
     let services = declared.into_iter().map(|service| (full(&service), service.options)).collect();
     let (shell_variables, outside_files) = (variables.used_of_shell(), BTreeSet::new());
@@ -244,7 +246,7 @@ fn open(
         Some(more) => [vec![path.clone()], in_project(more)].concat(),
         None => loader.paths(&path, &variables),
     };
-    if reading.merge.is_none() && matches!(reading.name, reading::Naming::Earlier) {
+    if reading.merge.is_none() && matches!(reading.name, read_options::Naming::Earlier) {
         compat::warn_of_other_files(loader, &path, &paths);
     }
     let documents = loader.documents(&paths, paths[0].parent().unwrap_or(project))?;

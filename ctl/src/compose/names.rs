@@ -4,11 +4,11 @@ use super::{
     compat,
     load::{Loader, PROJECT_NAME, is_default, name_in},
     notes::Notes,
-    reading::{Naming, stack_name},
+    read_options::{Naming, stack_name},
     variables::Variables,
     yaml::Node,
 };
-use disco_model::limits::NAME_BYTES_MAX;
+use disco_model::base::limits::NAME_BYTES_MAX;
 use std::path::Path;
 
 pub struct Names {

@@ -5,7 +5,7 @@
 //! in the modules nor in a plan.
 
 use super::{Stack, yaml::Text};
-use disco_model::limits::NAME_BYTES_MAX;
+use disco_model::base::limits::NAME_BYTES_MAX;
 use disco_pki::sha256;
 use serde_json::{Value, json};
 use std::{

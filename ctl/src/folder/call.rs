@@ -12,11 +12,11 @@ use crate::{
     args::{ComposeFlags, Global},
     compose::{
         DEFAULTS,
-        reading::{Naming, Reading, SEPARATOR, stack_name},
+        read_options::{Naming, Reading, SEPARATOR, stack_name},
     },
     terminal::{message::Failure, text::plain},
 };
-use disco_model::project::Project;
+use disco_model::projects::project::Project;
 use std::{
     fs,
     path::{Path, PathBuf},

@@ -18,7 +18,7 @@
 
 use crate::{
     args::ComposeFlags,
-    compose::reading::Reading,
+    compose::read_options::Reading,
     folder::{
         files::{read_whole, replace_file},
         programs::{Places, own_folder},
@@ -26,9 +26,11 @@ use crate::{
     terminal::message::Failure,
 };
 use disco_model::{
-    ids::{ClusterId, NodeId},
-    limits,
-    project::Project,
+    base::{
+        ids::{ClusterId, NodeId},
+        limits,
+    },
+    projects::project::Project,
 };
 use disco_os::{lock_file, lock_file::LockError};
 use proto::v1;
@@ -248,7 +250,7 @@ impl Context {
     /// The file exists and cannot be read.
     pub fn seeds(&self) -> Result<Vec<String>, Failure> {
         let text = read_small(&self.file("seeds"))?.unwrap_or_default();
-        Ok(text.lines().filter_map(|line| disco_model::seeds::parse(line.trim())).collect())
+        Ok(text.lines().filter_map(|line| disco_model::cluster::seeds::parse(line.trim())).collect())
     }
 
     pub fn write_seeds(&self, seeds: &[String]) -> Result<(), Failure> {

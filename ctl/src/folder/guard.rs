@@ -1,10 +1,12 @@
 //! The guard for each file that a project names. A project may come from somebody else, and what it reads goes to a cluster.
 
 use super::files::read_whole;
-use disco_model::node_image::VOLUNTEER;
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use disco_model::machines::node_image::VOLUNTEER;
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+};
 
 /// The folder that holds the cluster's credentials.
 pub const OWN: &str = ".disco";

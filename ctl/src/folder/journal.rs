@@ -7,7 +7,7 @@
 //! An incomplete last line is dropped with a warning: `disco` was killed while it wrote this line, so no step has relied on it.
 //! Any other damage is an error, because a wrong guess could lead `disco` to create a second cluster.
 
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use disco_os::process::sync_folder_of;
 use serde::{Deserialize, Serialize};
 use std::{

@@ -3,8 +3,8 @@
 use super::context::Context;
 use crate::terminal::message::Failure;
 use disco_model::{
-    instance::parameter::SETUP,
-    limits::{LAUNCH_PARAMETER_BYTES_MAX, SETUP_BYTES_MAX},
+    base::limits::{LAUNCH_PARAMETER_BYTES_MAX, SETUP_BYTES_MAX},
+    machines::instance::parameter::SETUP,
 };
 use std::{
     collections::{BTreeMap, HashMap},

@@ -25,7 +25,7 @@ pub(super) const QUICK: Duration = Duration::from_secs(20);
 const UPLOAD_MAX: Duration = Duration::from_secs(600);
 const SETUP_MAX: Duration = Duration::from_secs(120);
 /// For the user's script, which may install packages.
-const OWN_SETUP_MAX: Duration = Duration::from_millis(disco_model::limits::SETUP_MS_MAX);
+const OWN_SETUP_MAX: Duration = Duration::from_millis(disco_model::base::limits::SETUP_MS_MAX);
 /// The pause between two attempts to connect.
 const TRY_AGAIN: Duration = Duration::from_millis(500);
 /// The pause after a failed login. sshd blocks an address whose logins fail more often (sshd_config(5), PerSourcePenalties).

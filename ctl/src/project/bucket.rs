@@ -5,7 +5,7 @@ use crate::{
     project::Site,
     terminal::{message::Failure, text::plain},
 };
-use disco_model::planned::PlannedChange;
+use disco_model::projects::plan_line::PlannedChange;
 use proto::v1;
 
 pub fn added(changes: &[v1::PlannedChange]) -> Option<String> {

@@ -3,8 +3,8 @@
 use super::intent::Finding;
 use crate::terminal::{message::Failure, text::plain};
 use disco_model::{
-    node::ENABLE_MEMORY,
-    units::{rough, size},
+    base::units::{rough, size},
+    cluster::node::ENABLE_MEMORY,
 };
 use disco_os::machine;
 use std::ops::RangeInclusive;

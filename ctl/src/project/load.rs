@@ -15,7 +15,7 @@ use crate::{
         text::{Paint, plain},
     },
 };
-use disco_model::project::Project;
+use disco_model::projects::project::Project;
 use proto::v1;
 use std::io::{self, IsTerminal as _};
 

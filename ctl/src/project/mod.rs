@@ -12,7 +12,7 @@ pub mod options;
 pub mod ports;
 pub mod price;
 pub mod restore;
-pub mod shrinking;
+pub mod scale_down;
 pub mod steps;
 pub mod take_over;
 
@@ -38,9 +38,8 @@ use crate::{
 };
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{
-    ids::ClusterId,
-    instance::{InstanceSeen, InstanceState},
-    limits,
+    base::{ids::ClusterId, limits},
+    machines::instance::{InstanceSeen, InstanceState},
 };
 use disco_os::digest::Digest;
 use disco_provider::Provider;
@@ -126,7 +125,7 @@ pub trait Site: Sync {
 
     /// The nodes whose copies of volumes `scale` may delete.
     fn endangered<'a>(&self, _context: &Context, status: &'a v1::Status, nodes: u32) -> Result<Vec<&'a v1::Node>, Failure> {
-        Ok(shrinking::endangered(status, nodes))
+        Ok(scale_down::endangered(status, nodes))
     }
 
     /// `options`: the cluster's settings from client.js; `None` leaves them unchanged.

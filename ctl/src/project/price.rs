@@ -1,7 +1,7 @@
 //! What a cluster costs when `nodes: { min, max }` has reached `max`.
 
 use crate::{folder::context::Context, project::Site, terminal::message::Failure};
-use disco_model::planned::PlannedChange;
+use disco_model::projects::plan_line::PlannedChange;
 use proto::{v1, wire::to_proto::planned};
 
 /// `None`: the planned cluster does not follow the load.

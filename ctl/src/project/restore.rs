@@ -1,12 +1,13 @@
 //! The one step that `disco restore` adds to a bootstrap: it sends the backup to the first node before more nodes join.
 
-use crate::cluster::stored_images::StoredImages;
-use crate::folder::{modules, packed::PackedFiles};
-use crate::project::{Project, options::Options};
-use crate::terminal::message::Failure;
-use crate::terminal::text::plain;
+use crate::{
+    cluster::stored_images::StoredImages,
+    folder::{modules, upload::PackedFiles},
+    project::{Project, options::Options},
+    terminal::{message::Failure, text::plain},
+};
 use disco_core::logic::state::{ClusterBackup, State};
-use disco_model::codec;
+use disco_model::base::codec;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The step's name in the journal. The step begins before the first machine is made, and is done when the cluster has the backup.

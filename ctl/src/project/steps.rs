@@ -1,12 +1,12 @@
 //! The steps of client.js that are the same for all providers.
 
-use crate::cluster::client::TimeLimits;
-use crate::cluster::ready;
-use crate::folder::setup;
-use crate::project::options::Options;
-use crate::project::{Project, shrinking};
-use crate::terminal::message::Failure;
-use disco_model::instance::parameter::SETUP;
+use crate::{
+    cluster::{client::TimeLimits, node_count},
+    folder::setup,
+    project::{Project, options::Options, scale_down},
+    terminal::message::Failure,
+};
+use disco_model::machines::instance::parameter::SETUP;
 use proto::v1::{self, write_request};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub const BRIEFLY: TimeLimits = TimeLimits { answered: Duration::from_secs(3), u
 /// `cluster.healthy()`: whether a leader answers and all desired nodes are ready.
 pub async fn healthy(project: &mut Project) -> Result<bool, Failure> {
     let Some(status) = project.status(BRIEFLY).await? else { return Ok(false) };
-    Ok(ready::is_whole(&status))
+    Ok(node_count::is_whole(&status))
 }
 
 /// `cluster.scale(nodes)`: sends the settings and the wanted number of nodes to the cluster, and waits until that many nodes are ready.
@@ -30,7 +30,7 @@ pub async fn scale(project: &mut Project, options: &Options, mut nodes: u32, yes
             nodes = nodes.max(status.desired_nodes).max(range.min).min(range.max);
             project.progress.line(format!("cluster.js asks for {} to {} nodes, so the cluster keeps {nodes}", range.min, range.max));
         }
-        shrinking::confirm(project.out, yes, &status, &project.kind()?.endangered(&project.context, &status, nodes)?).await?;
+        scale_down::confirm(project.out, yes, &status, &project.kind()?.endangered(&project.context, &status, nodes)?).await?;
     }
     // The name of this step does not contain the number of nodes. If it did, an interrupted step "scale to 3" would stay unfinished in the
     // journal, even after a later step "scale to 2" had succeeded.

@@ -12,7 +12,7 @@ use crate::{
     project::Project,
     terminal::{message::Failure, out::now_ms, prompt::ask, text::plain},
 };
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use std::io::{self, IsTerminal as _};
 
 /// The step's name in the journal.

@@ -7,7 +7,7 @@ use crate::{
     install::{ssh_config::HostConfig, target::Target},
     terminal::message::Failure,
 };
-use disco_model::node::PORT;
+use disco_model::cluster::node::PORT;
 use disco_provider::{Host, unit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

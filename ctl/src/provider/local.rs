@@ -2,10 +2,7 @@
 
 use super::revive;
 use crate::{
-    cluster::{
-        client::TimeLimits,
-        ready::{self, NotReady},
-    },
+    cluster::{client::TimeLimits, node_count, node_count::NotReady},
     folder::context::{ClusterFile, Context},
     project::{
         Project, Site, admission,
@@ -16,10 +13,10 @@ use crate::{
     terminal::{message::Failure, text::host_of},
 };
 use disco_model::{
-    ids::ClusterId,
-    instance::{InstanceSeen, InstanceState},
+    base::ids::ClusterId,
+    machines::instance::{InstanceSeen, InstanceState},
 };
-use disco_os::room;
+use disco_os::free_space;
 use disco_provider::{FirstLaunch, LocalProvider, Provider, ProviderError};
 use proto::{
     Spawner,
@@ -56,7 +53,7 @@ impl Site for Local {
     }
 
     async fn examine_machines(&self, context: &Context, _: &Spawner, _: &Options, _: &Intent) -> Vec<Finding> {
-        let disk_free = room::size(&context.folder).ok().map(|(_, free)| free);
+        let disk_free = free_space::size(&context.folder).ok().map(|(_, free)| free);
         let mut found = Facts { disk_free, ..Facts::of_this_machine() }.findings(THIS_MACHINE);
         found.extend(context.discod().err().map(|failure| Finding::stop("program", failure)));
         found.extend(check_containers().err().map(|failure| Finding::warning("needs_root", failure)));
@@ -192,8 +189,8 @@ async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> 
             if let Some(options) = options {
                 client.write(write_request::Op::Configure(options.configure())).await.map_err(NotReady::Call)?;
             }
-            let reply = ready::set(client, nodes).await.map_err(NotReady::Call)?;
-            Ok((reply, ready::until_ready(client, nodes, |words| progress.line(words)).await?))
+            let reply = node_count::set(client, nodes).await.map_err(NotReady::Call)?;
+            Ok((reply, node_count::until_ready(client, nodes, |words| progress.line(words)).await?))
         };
         match attempt.await {
             Ok((reply, status)) => return project.remember(&status).map(|()| reply),

@@ -13,7 +13,7 @@ use crate::{
     project::{Site, bucket, disks, ports, price},
     terminal::{message::Failure, out::Out, text::plain},
 };
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use disco_provider::Provider;
 use proto::v1;
 

@@ -3,10 +3,10 @@
 //!
 //! People write the list of hosts by hand, and may list a machine under a new name. `disco` matches hosts to nodes by address. Without
 //! these checks, the renamed machine would look like a new host with an unknown node on it, and `disco` would delete the data of a working
-//! node. With the checks, `disco` gives the node the newly listed address instead (`hosts/moved.rs`).
+//! node. With the checks, `disco` gives the node the newly listed address instead (`hosts/address_change.rs`).
 
 use crate::{install::machine::Found, provider::inventory::Entry, terminal::message::Failure};
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use disco_provider::unit;
 use proto::v1;
 

@@ -4,7 +4,7 @@
 //! instance on purpose, `disco` starts that instance only if the cluster needs it for a majority.
 
 use crate::{cluster::client::TimeLimits, project::Project, terminal::message::Failure};
-use disco_model::instance::{InstanceSeen, InstanceState};
+use disco_model::machines::instance::{InstanceSeen, InstanceState};
 use std::time::Duration;
 
 /// Long enough for an election, and short enough not to delay the command much.

@@ -3,7 +3,7 @@
 //!
 //! The status and its parts are converted to JSON in the `agent` crate, because `cluster.js` gets the same objects.
 
-use disco_model::planned::PlannedChange;
+use disco_model::projects::plan_line::PlannedChange;
 use proto::v1;
 pub use proto::wire::json::{event, image, instance, leader, node, nodes, project, service, services_of, status, volume};
 use serde_json::{Value, json};
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn docs_list_exactly_the_codes_and_their_fields() {
-        use disco_model::{problem::Problem, refusal, task_note::TaskNote};
+        use disco_model::{problem::Problem, refusal, services::task_note::TaskNote};
         let docs = include_str!("../../../docs/json.md");
         let rows = |heading: &str, columns: usize| -> Vec<String> {
             let section = docs.split_once(&format!("# {heading}\n")).expect(heading).1.lines().take_while(|line| !line.starts_with('#'));

@@ -1,6 +1,6 @@
 //! Writes the cluster's metrics in Prometheus' text format (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 
-use disco_model::project::Project;
+use disco_model::projects::project::Project;
 use proto::v1;
 use std::fmt::{Display, Write as _};
 

@@ -1,7 +1,7 @@
 //! Names the processes that still run another program than their node, and says what ends that.
 
 use crate::terminal::text::plain;
-use disco_model::runner::WhyOld;
+use disco_model::services::runner::WhyOld;
 use proto::{v1, wire::from_proto};
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Shows what `disco apply` would change, one line for each change: `+` new, `~` changed, `-` removed.
 
 use crate::terminal::text::{Paint, plain};
-use disco_model::planned::PlannedChange;
+use disco_model::projects::plan_line::PlannedChange;
 use proto::{compat, v1};
 use std::fmt::Write as _;
 

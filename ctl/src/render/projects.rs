@@ -4,7 +4,7 @@ use crate::terminal::{
     table::Table,
     text::{Paint, counted},
 };
-use disco_model::project::Project;
+use disco_model::projects::project::Project;
 use proto::v1;
 
 /// A table with one line for each project.

@@ -1,11 +1,13 @@
 //! Shows services and their tasks.
 
-use crate::compat::status::is_healthy;
-use crate::terminal::{
-    table::Table,
-    text::{Paint, plain, short},
+use crate::{
+    compat::status::is_healthy,
+    terminal::{
+        table::Table,
+        text::{Paint, plain, short},
+    },
 };
-use disco_model::{project::Project, units};
+use disco_model::{base::units, projects::project::Project};
 use proto::v1;
 use std::fmt::Write as _;
 

@@ -6,7 +6,7 @@ use crate::terminal::{
     table::Table,
     text::{Paint, age, plain, short, size},
 };
-use disco_model::node::TaskUsers;
+use disco_model::cluster::node::TaskUsers;
 use proto::v1;
 use std::fmt::Write as _;
 
@@ -47,7 +47,7 @@ pub fn blocks(status: &v1::Status, now_ms: u64, paint: Paint) -> Vec<String> {
 
 /// A node behind a router is `unreachable`, and does all that a worker does.
 pub fn is_ready(node: &v1::Node) -> bool {
-    ["ready", disco_model::node::UNREACHABLE].contains(&node.state.as_str())
+    ["ready", disco_model::cluster::node::UNREACHABLE].contains(&node.state.as_str())
 }
 
 /// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`

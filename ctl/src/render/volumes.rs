@@ -7,7 +7,11 @@ use crate::terminal::{
     table::Table,
     text::{Paint, age, short, size},
 };
-use disco_model::{copies::restore_command, disk::DiskStep, problem::Problem, units::duration};
+use disco_model::{
+    base::units::duration,
+    problem::Problem,
+    volumes::{copies::restore_command, disk::DiskStep},
+};
 use proto::v1;
 
 /// Shows how far the work on one of these volumes has come, or only `verb` and the names while the leader does not say.
@@ -105,7 +109,7 @@ impl ListedCopy<'_> {
         let time = local_time::written(self.at_ms, local_time::zone(self.at_ms));
         match self.snapshot {
             // A restored cluster knows only the copies from before its backup.
-            disco_model::copies::LATEST => format!("a copy of {time} or later"),
+            disco_model::volumes::copies::LATEST => format!("a copy of {time} or later"),
             id => format!("the copy {} of {time}", short(id)),
         }
     }

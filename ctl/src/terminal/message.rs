@@ -4,7 +4,7 @@
 //! it), and `hint:` says what to do next. All of them are sentences written for people, never the debug output of a value.
 
 use super::text::{Paint, harmless};
-use disco_model::{coded::Coded, refusal::Reason};
+use disco_model::{base::codes::Coded, refusal::Reason};
 use std::{error::Error, fmt::Write as _};
 
 /// The exit status of the process.

@@ -1,7 +1,7 @@
 //! Tests `disco upgrade`: nodes switch to a new program while clients write, and return to the old program by themselves if the new one
 //! fails.
 
-use disco_model::runner::RUNNER_PID;
+use disco_model::services::runner::RUNNER_PID;
 use disco_os::{digest::Digest, process::ProcessRecord};
 use proto::{
     Channel, ChannelLimits, Spawner,

@@ -3,10 +3,9 @@
 use super::refusal::refuse;
 use crate::v1;
 use disco_model::{
-    admin::{Admins, PublicKey, Scope},
-    codec,
+    base::{codec, ids::RequestId},
+    cluster::admin::{Admins, PublicKey, Scope},
     command::Command,
-    ids::RequestId,
     query::{Op, Request as Ask},
 };
 use tonic::Status;

@@ -1,7 +1,7 @@
-//! Converts codes with fields (`disco_model::coded`) to and from protobuf, and to JSON.
+//! Converts codes with fields (`disco_model::base::codes`) to and from protobuf, and to JSON.
 
 use crate::v1::{self, coded_field::Value as Wire};
-use disco_model::coded::{Coded, OTHER, Value};
+use disco_model::base::codes::{Coded, OTHER, Value};
 use serde_json::json;
 
 impl From<Coded> for v1::Coded {

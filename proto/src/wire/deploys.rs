@@ -4,7 +4,7 @@ use super::refusal::invalid;
 use crate::v1::{self, deploy_change::Step};
 use disco_model::{
     command::ProjectChange,
-    deploy::{DeployReport, DeployView, DeployWish, Fault, Pin},
+    projects::deploy::{DeployReport, DeployView, DeployWish, Fault, Pin},
 };
 use tonic::Status;
 

@@ -9,24 +9,27 @@ use super::{
 };
 use crate::v1;
 use disco_model::{
-    authority::{CertificateStatus, NextKeys, Stage},
-    builds::BuildOrder,
-    certificate::CertificateAuthority,
-    codec,
+    base::{
+        codec,
+        ids::{MemberId, NodeId, RequestId},
+        limits,
+    },
+    cluster::{
+        authority::{CertificateStatus, NextKeys, Stage},
+        node::{Role, TaskUsers},
+        settings::{BelowMin, SettingsChange},
+    },
     command::Command,
-    container::Image,
-    ids::{MemberId, NodeId, RequestId},
-    ingress::{VisitorLimit, VisitorTrouble},
-    instance::InstanceDesired,
-    limits,
-    log_drain::DrainTrouble,
-    network::NetworkLimit,
-    node::{Role, TaskUsers},
+    machines::instance::InstanceDesired,
+    network::{
+        certificate::CertificateAuthority,
+        ingress::{VisitorLimit, VisitorTrouble},
+        table::NetworkLimit,
+    },
+    projects::{builds::BuildOrder, permissions::Rights},
     query::{Op, Peer, Principal, Query, Report},
-    rights::Rights,
-    runner::OldProcess,
-    settings::{BelowMin, SettingsChange},
-    volume::VolumeChange,
+    services::{container::Image, log_drain::DrainTrouble, runner::OldProcess},
+    volumes::volume::VolumeChange,
 };
 use std::collections::{BTreeMap, HashMap};
 use tonic::Status;
@@ -102,7 +105,8 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
 /// # Errors
 /// The order is malformed.
 pub fn build_order(start: &v1::BuildStart) -> Result<BuildOrder, Status> {
-    let is_named = |order: &BuildOrder| disco_model::project::Project::parse(order.project.name()).as_ref() == Some(&order.project);
+    let is_named =
+        |order: &BuildOrder| disco_model::projects::project::Project::parse(order.project.name()).as_ref() == Some(&order.project);
     codec::decode(&start.order).ok().filter(is_named).ok_or_else(|| refuse("invalid", "`order` is malformed"))
 }
 
@@ -180,8 +184,8 @@ fn cut(text: String) -> String {
 }
 
 /// `None`: it is from a later release.
-fn condition(bytes: &[u8]) -> Option<disco_model::condition::Condition> {
-    let mut condition: disco_model::condition::Condition = codec::decode(bytes).ok()?;
+fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::Condition> {
+    let mut condition: disco_model::cluster::condition::Condition = codec::decode(bytes).ok()?;
     condition.texts().for_each(|text| *text = cut(std::mem::take(text)));
     Some(condition)
 }
@@ -244,7 +248,7 @@ pub fn principal(text: &str) -> Result<Principal, Status> {
             Some(("task", rest)) => {
                 let parts = rest.split_once(':').and_then(|(node, task)| Some((node, task.parse().ok()?)));
                 let (node, task) = parts.ok_or_else(|| invalid("principal", other))?;
-                Ok(Principal::Task(node_id(node)?, disco_model::ids::TaskNumber(task)))
+                Ok(Principal::Task(node_id(node)?, disco_model::base::ids::TaskNumber(task)))
             }
             Some(("deploy", rest)) => {
                 let (project, rights) = rest.split_once(':').map_or((rest, None), |(project, rights)| (project, Some(rights)));
@@ -312,7 +316,7 @@ fn launch(wire: HashMap<String, String>) -> Result<BTreeMap<String, String>, Sta
         if name.is_empty() || name.len() > limits::NAME_BYTES_MAX {
             return Err(invalid("launch", name));
         }
-        let is_script = name == disco_model::instance::parameter::SETUP;
+        let is_script = name == disco_model::machines::instance::parameter::SETUP;
         if value.len() > if is_script { limits::SETUP_BYTES_MAX } else { limits::LAUNCH_PARAMETER_BYTES_MAX } {
             return Err(invalid(name, value));
         }

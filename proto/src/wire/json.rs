@@ -4,7 +4,7 @@
 
 use super::coded;
 use crate::v1;
-use disco_model::project::Project;
+use disco_model::projects::project::Project;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 

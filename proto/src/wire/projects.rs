@@ -3,14 +3,16 @@
 use super::refusal::{invalid, refuse};
 use crate::v1;
 use disco_model::{
-    admin::PublicKey,
-    change::{LinkTarget, Run},
-    codec,
+    base::codec,
+    cluster::admin::PublicKey,
     command::{Command, ProjectChange},
-    project::Project,
+    projects::{
+        change::{LinkTarget, Run},
+        project::Project,
+        secret::SecretValue,
+        version::{Draft, PlanOf, StackSecret, VersionView},
+    },
     query::{Op, ProjectView, Query, Request, SecretView},
-    secret::SecretValue,
-    version::{Draft, PlanOf, StackSecret, VersionView},
 };
 use tonic::Status;
 

@@ -3,8 +3,7 @@
 
 use crate::{compat, v1};
 use disco_model::{
-    coded::Coded,
-    ids::NodeId,
+    base::{codes::Coded, ids::NodeId},
     query::Answer,
     refusal::{CODES, Reason},
 };

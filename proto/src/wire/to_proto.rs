@@ -3,32 +3,37 @@
 use super::{admins, projects, tokens};
 use crate::v1;
 use disco_model::{
-    authority::Authorities,
-    certificate::CertificateView,
-    codec,
-    container::Image,
-    copies::{MoveStep, Repository},
-    copy_progress::CopyProgress,
-    disk::DiskRecord,
+    base::{
+        codec,
+        ids::{ClusterId, MemberId, NodeId},
+    },
+    cluster::{
+        authority::Authorities,
+        node::{NodeRecord, NodeState, Role, TaskUsers, UNREACHABLE},
+    },
     event::Event,
-    ids::{ClusterId, MemberId, NodeId},
-    image::ImageView,
-    instance::InstanceRecord,
-    local_files::WantedFiles,
-    migration::migration_name,
-    node::{NodeRecord, NodeState, Role, TaskUsers, UNREACHABLE},
-    open_port,
-    open_port::OpenPort,
-    planned::PlannedChange,
-    public::PublicName,
+    machines::instance::InstanceRecord,
+    network::{certificate::CertificateView, open_port, open_port::OpenPort, public::PublicName},
+    projects::plan_line::PlannedChange,
     query::{Peer, Plan, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
-    runner::{OldProcess, WhyOld},
-    schedule::{Run, Schedule},
-    service::{ServiceSpec, single_of},
-    service_record::Rollout,
-    sleep::ASLEEP,
-    task::{Exit, Orders, TaskRecord, TaskState},
-    volume::{GivenUpVolume, LeftCopies, VolumeRecord, VolumeView},
+    services::{
+        container::Image,
+        image::ImageView,
+        migration::migration_name,
+        runner::{OldProcess, WhyOld},
+        schedule::{Run, Schedule},
+        service::{ServiceSpec, single_of},
+        service_record::Rollout,
+        sleep::ASLEEP,
+        task::{Exit, Orders, TaskRecord, TaskState},
+    },
+    volumes::{
+        copies::{MoveStep, Repository},
+        copy_progress::CopyProgress,
+        disk::DiskRecord,
+        local_files::WantedFiles,
+        volume::{GivenUpVolume, LeftCopies, VolumeRecord, VolumeView},
+    },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,7 +72,7 @@ pub fn read_reply(index: u64, view: View) -> v1::ReadReply {
         }
         View::Tokens(records) => Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() }),
         View::Admins(admins) => Wire::Admins(admins::listing(admins)),
-        View::Containers(all) => Wire::Containers(disco_model::codec::encode(&all)),
+        View::Containers(all) => Wire::Containers(disco_model::base::codec::encode(&all)),
         View::History(versions) => Wire::History(projects::history(versions)),
         View::Deploy(view) => Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default()),
         View::Secrets(secrets) => Wire::Secrets(projects::secrets(secrets)),
@@ -366,7 +371,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         roll: roll.into(),
         roll_problem,
         unplaced,
-        stopped: record.halt.is_some_and(|halt| halt != disco_model::halt::Halt::Starting),
+        stopped: record.halt.is_some_and(|halt| halt != disco_model::services::halt::Halt::Starting),
         of_compose: record.spec().is_of_compose(),
         own_data: match &record.spec().container {
             Some(container) if container.image_volumes.is_none() => vec!["a VOLUME of its image".into()],
@@ -454,7 +459,7 @@ pub fn plan_reply(plan: Plan) -> v1::PlanReply {
     v1::PlanReply {
         knows_compose: true,
         knows_scopes: chosen.is_some(),
-        chosen: chosen.into_iter().flatten().map(|(name, spec)| (name, disco_model::codec::encode(&spec))).collect(),
+        chosen: chosen.into_iter().flatten().map(|(name, spec)| (name, disco_model::base::codec::encode(&spec))).collect(),
         nodes_max,
         knows_versions: images.is_some(),
         images: images.into_iter().flatten().map(|(name, digest)| (name, digest.to_string())).collect(),

@@ -2,9 +2,11 @@
 
 use crate::v1;
 use disco_model::{
-    node::Role,
+    cluster::{
+        node::Role,
+        token::{TokenRecord, read_labels, write_labels},
+    },
     query::Op,
-    token::{TokenRecord, read_labels, write_labels},
 };
 
 pub fn create(role: Role, create: &v1::TokenCreate) -> Op {

@@ -2,10 +2,12 @@
 
 use super::traffic::{Counts, Traffic};
 use crate::v1;
-use disco_model::project::Project;
+use disco_model::projects::project::Project;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// The values of the usage counters at one point in time.
 pub struct Times {

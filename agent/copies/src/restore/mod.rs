@@ -10,11 +10,11 @@
 mod attributes;
 mod content;
 mod files;
+mod free_space;
 mod headers;
 mod list;
 mod plan;
 mod prune;
-mod room;
 
 use crate::{
     Error, Place, Restored, Secret,
@@ -98,7 +98,7 @@ impl Unfinished<'_> {
         let earlier = if is_new { None } else { lists.earlier() };
         let (list, unmarked) = plan::plan(repository, top, earlier, lists.begin(snapshot)?, &mut lost)?;
         if unmarked > self.room {
-            room::check(repository, &list, self.data, self.room)?;
+            free_space::check(repository, &list, self.data, self.room)?;
         }
         // A list that lacks damaged files does not describe the snapshot, so no later call may build on it.
         if lost.is_some() { lists.forget() } else { lists.adopt() }?;

@@ -1,8 +1,8 @@
 //! Lists the files of a snapshot, and marks what the earlier list has too. It does not look at the folder itself.
 
 use super::{
+    free_space,
     list::{Chunk, Entry, List, Reader, Writer},
-    room,
 };
 use crate::{
     Error,
@@ -80,7 +80,7 @@ impl Plan<'_, '_, '_> {
     }
 
     fn chunk(&self, id: Id) -> Result<Chunk, Error> {
-        Ok(Chunk { id, length: room::stored(self.repository, &id)?.plain_length(), is_there: false })
+        Ok(Chunk { id, length: free_space::stored(self.repository, &id)?.plain_length(), is_there: false })
     }
 
     fn folder(&mut self, entry: Entry) -> Result<(), Error> {
@@ -129,7 +129,7 @@ impl Plan<'_, '_, '_> {
         if was_further || entry.first.is_some() {
             entry.mark(false);
         }
-        self.unmarked += room::unmarked(&entry);
+        self.unmarked += free_space::unmarked(&entry);
         if entry.first.is_none() {
             self.repository.place.will_process(entry.chunks.iter().filter(|chunk| !chunk.is_there).map(|chunk| chunk.length).sum());
         }

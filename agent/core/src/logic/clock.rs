@@ -2,14 +2,14 @@
 //!
 //! Wall clocks can jump, but the monotonic clock of a process cannot. So there are two rules:
 //! - The leader stamps log entries with the cluster's time, which follows the leader's monotonic clock. The cluster's time jumps only if
-//!   the wall clocks of most voters agree on the new time (`replica/time.rs`).
+//!   the wall clocks of most voters agree on the new time (`replica/cluster/time.rs`).
 //! - A jump must not make the cluster end a machine or allow a launch too early. So when a member applies a log entry, it records a *mark*:
 //!   the entry's timestamp (its *stamp*) and the time of the member's own monotonic clock. `waited_ms` counts from that monotonic time.
 //!   Followers record marks too, so a new leader can measure at once. Marks are kept only in memory, so every waiting time begins again at
 //!   zero when the process restarts.
 
 use super::state::SetBack;
-use disco_model::limits::CLOCK_TOLERANCE_MS;
+use disco_model::base::limits::CLOCK_TOLERANCE_MS;
 use heapless::Vec;
 
 /// Entries that are applied within this time of each other share one mark.

@@ -3,8 +3,11 @@
 //! The task runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
 //! running while the daemon is down. This is intentional: without the daemon, nothing would restart the task.
 
-use super::{noted::Noted, state::bounded};
-use disco_model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, task_note::TaskNote, units::duration};
+use super::{state::bounded, task_note::Noted};
+use disco_model::{
+    base::{limits::EVENT_TEXT_BYTES_MAX, units::duration},
+    services::{health::HealthLimits, task_note::TaskNote},
+};
 
 /// If a task is still not healthy this long after its start, its status shows the reason. The delay avoids needless log entries: most tasks
 /// start faster, and each change of the status text becomes a log entry of the cluster.

@@ -1,7 +1,10 @@
-//! Tracks this node's lease, a time-limited permission from the leader to run certain tasks (see `model::lease`). Decides which tasks may
+//! Tracks this node's lease, a time-limited permission from the leader to run certain tasks (see `model::volumes::lease`). Decides which tasks may
 //! run now, and when the lease must be passed to the task runtime.
 
-use disco_model::{lease::Lease, service::ServiceSpec, task::TaskCall};
+use disco_model::{
+    services::{service::ServiceSpec, task::TaskCall},
+    volumes::lease::Lease,
+};
 
 #[derive(Default)]
 pub(super) struct HeldLease {

@@ -5,20 +5,20 @@
 
 pub mod clock;
 mod compat;
-pub mod forming;
+pub mod formation;
 mod health;
 pub mod kinds;
 mod lease;
+pub mod load_shedding;
 mod next_images;
-mod noted;
 mod notices;
 pub mod plan;
 pub mod raft;
 pub mod replica;
 pub mod seal;
-pub mod shedding;
 pub mod state;
 pub mod supervisor;
 mod task;
+mod task_note;
 pub mod token;
 pub mod watchdog;

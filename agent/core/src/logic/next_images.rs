@@ -2,11 +2,13 @@
 //!
 //! A task with a volume must end before its successor starts. Without the early fetch, the service would be down for the whole download.
 
-use super::noted::Noted;
+use super::task_note::Noted;
 use disco_model::{
-    secret::SecretValue,
-    task::{ImageNews, NextImage, TaskCall, TaskNumber, TaskSeen},
-    task_note::TaskNote,
+    projects::secret::SecretValue,
+    services::{
+        task::{ImageNews, NextImage, TaskCall, TaskNumber, TaskSeen},
+        task_note::TaskNote,
+    },
 };
 use std::collections::BTreeMap;
 

@@ -8,8 +8,8 @@
 
 use super::state::bounded;
 use disco_model::{
-    limits::{NOTICE_TEXT_BYTES_MAX, NOTICED_MAX},
-    notice::{Line, Notice, Posted},
+    base::limits::{NOTICE_TEXT_BYTES_MAX, NOTICED_MAX},
+    cluster::notice::{Line, Notice, Posted},
 };
 use std::collections::BTreeMap;
 

@@ -8,25 +8,29 @@
 //!
 //! While too few nodes are alive, the orders say "hold": processes end or pause, and no task starts until the orders change.
 //!
-//! A task that needs a lease (a time-limited permission from the leader, see `model::lease`) runs only while the node has a valid lease. If
+//! A task that needs a lease (a time-limited permission from the leader, see `model::volumes::lease`) runs only while the node has a valid lease. If
 //! the task stops because the lease has expired, its restart policy does not apply.
 
 use super::{
     lease::HeldLease,
     next_images::NextImages,
-    noted::Noted,
     task::{Entry, Phase, doubled},
+    task_note::Noted,
 };
 use disco_model::{
-    health::Milestone,
-    lease::{LAPSED, Lease},
-    limits::DRAIN_MS,
-    project::Project,
-    secret,
-    secret::{NodeSecrets, TaskSecrets},
-    sleep::{ASLEEP, Demand, Supply},
-    task::{Exit, Hold, NextImage, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
-    task_note::TaskNote,
+    base::limits::DRAIN_MS,
+    projects::{
+        project::Project,
+        secret,
+        secret::{NodeSecrets, TaskSecrets},
+    },
+    services::{
+        health::Milestone,
+        sleep::{ASLEEP, Demand, Supply},
+        task::{Exit, Hold, NextImage, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
+        task_note::TaskNote,
+    },
+    volumes::lease::{LAPSED, Lease},
 };
 use std::collections::{BTreeMap, BTreeSet};
 

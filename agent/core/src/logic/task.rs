@@ -1,13 +1,15 @@
 //! One task of this node: its current phase, and the decision whether to restart it when it ends.
 
-use super::{health::TaskHealth, noted::Noted};
+use super::{health::TaskHealth, task_note::Noted};
 use disco_model::{
-    health::Milestone,
-    network::Attachment,
-    service::{RestartPolicy, ServiceSpec},
-    sleep::{ASLEEP, Wakefulness},
-    task::{Exit, HeldFiles, TaskCall, TaskNumber, TaskOrder, TaskSeen, TaskState},
-    task_note::TaskNote,
+    network::table::Attachment,
+    services::{
+        health::Milestone,
+        service::{RestartPolicy, ServiceSpec},
+        sleep::{ASLEEP, Wakefulness},
+        task::{Exit, HeldFiles, TaskCall, TaskNumber, TaskOrder, TaskSeen, TaskState},
+        task_note::TaskNote,
+    },
 };
 use std::collections::BTreeMap;
 

@@ -10,10 +10,12 @@
 //! key pairs in the same way, and remain valid.
 
 use disco_model::{
-    admin::PublicKey,
-    ids::{AdminId, ClusterId, OperationId, RequestId},
+    base::ids::{AdminId, ClusterId, OperationId, RequestId},
+    cluster::{
+        admin::PublicKey,
+        token::{ShownToken, TokenKey},
+    },
     io::Keyring,
-    token::{ShownToken, TokenKey},
 };
 use ring::{
     digest, hmac,

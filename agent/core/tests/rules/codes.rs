@@ -2,12 +2,14 @@
 
 use disco_core::logic::state::{Outcome, State};
 use disco_model::{
+    base::ids::{NodeId, RequestId},
     command::{Command, Proposal},
     event::Event,
-    ids::{NodeId, RequestId},
     refusal::Reason,
-    task::{TaskNumber, TaskSeen},
-    task_note::TaskNote,
+    services::{
+        task::{TaskNumber, TaskSeen},
+        task_note::TaskNote,
+    },
 };
 
 /// The code and the sentence of a refusal.

@@ -1,11 +1,11 @@
 //! Tests of the logic's rules. They need no other process, no clock and no network.
 
-mod admin_rules;
-mod alone;
+mod cluster;
 mod codes;
 mod commands;
-mod forming_rules;
-mod plan_rules;
+mod machines;
+mod network;
+mod projects;
 mod services;
-mod state_rules;
-mod supervisor_rules;
+mod support;
+mod volumes;

@@ -6,8 +6,8 @@
 //!
 //! A *history* is one run of the simulator with one seed.
 
-use crate::{linear::Linear, logs::Logs, machines::Machines, projects::ReplayedState};
-use disco_model::ids::MemberId;
+use crate::{linear::Linear, machines::terminations::Machines, projects::second_project::ReplayedState, world::logs::Logs};
+use disco_model::base::ids::MemberId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of states that are kept for comparison. A member that lags further behind is compared later, when it has caught up.

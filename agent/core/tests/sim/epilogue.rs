@@ -8,21 +8,19 @@
 //! changes any more.
 
 use crate::{
+    cluster::{promotion, quorum_loss, reach, stale_data},
     counts::Count,
     history::{LOOK_EVERY_MS, settle},
-    leases, loss,
-    node::Machine,
-    promotion, reach, returns, schedules,
-    services::Placement,
-    world::{Event, World},
+    services::{changes::Placement, schedules},
+    volumes::leases,
+    world::{Event, World, node::Machine},
 };
 use disco_core::logic::replica::Replica;
 use disco_model::{
+    cluster::settings::{BelowMin, SettingsChange},
     command::Command,
     query::Op,
-    service::single_of,
-    settings::{BelowMin, SettingsChange},
-    task::TaskNumber,
+    services::{service::single_of, task::TaskNumber},
 };
 use std::collections::BTreeSet;
 
@@ -100,20 +98,20 @@ pub fn play_in(world: &mut World) {
     match Ending::draw(world) {
         Ending::AgentAway => an_agent_is_away(world),
         Ending::NodeComes => a_node_comes(world),
-        Ending::NodeBreaks => crate::moves::a_node_breaks(world),
+        Ending::NodeBreaks => crate::services::moves::a_node_breaks(world),
         Ending::TooFew(below) => too_few_nodes(world, below),
         Ending::Promotion => promotion::play_in(world),
-        Ending::MajorityLost => loss::play_in(world),
+        Ending::MajorityLost => quorum_loss::play_in(world),
         Ending::Scheduled => schedules::play_in(world),
         Ending::Hidden => reach::play_in(world),
         Ending::VolumeLost => leases::play_in(world),
-        Ending::DiskFollows => crate::ebs_ending::play_in(world),
-        Ending::OldDisks => returns::disks_go_back(world),
-        Ending::DoubledDisk => returns::a_disk_is_doubled(world),
+        Ending::DiskFollows => crate::volumes::ebs_ending::play_in(world),
+        Ending::OldDisks => stale_data::disks_go_back(world),
+        Ending::DoubledDisk => stale_data::a_disk_is_doubled(world),
         Ending::Nothing => {}
     }
     if world.options.members_return {
-        returns::removed_members_return(world);
+        stale_data::removed_members_return(world);
     }
 }
 
@@ -152,7 +150,7 @@ fn a_node_comes(world: &mut World) {
     world.note(51, count.into(), || "a person asks for one more node".into());
     world.workload.grow(count);
     settle(world);
-    crate::moves::spread(world);
+    crate::services::moves::spread(world);
     let after = placement(world, &moving);
     let have_stayed = before.iter().all(|task| after.contains(task));
     assert!(have_stayed || is_restoring, "violation: tasks moved to a new node: {before:?} became {after:?}");
@@ -194,7 +192,7 @@ fn moving(world: &World) -> BTreeSet<String> {
     let state = leader(world).state();
     let is_restored = |name: &str| state.given_up_volumes().any(|new| new.name == name && new.import.is_some() && !new.is_over);
     let restored = state.services.values().filter(|service| service.spec().data().any(is_restored));
-    restored.map(|service| service.name.clone()).chain(crate::moves::uneven(state)).collect()
+    restored.map(|service| service.name.clone()).chain(crate::services::moves::uneven(state)).collect()
 }
 
 /// Whether the task must stay. A single run (`disco run`) may end at any time.

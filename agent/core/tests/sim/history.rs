@@ -3,18 +3,17 @@
 //! reached the desired state and nothing changes any more.
 
 use crate::{
-    authority::RENEWED_SOON_MS,
-    containers::machines_with_data,
+    cluster::{forks, time::LED_MS},
     counts::{Count, Counts},
-    epilogue, forks,
-    node::Process,
-    time::LED_MS,
-    world::World,
+    epilogue,
+    network::authority::RENEWED_SOON_MS,
+    services::containers::machines_with_data,
+    world::{World, node::Process},
 };
 use disco_core::logic::{raft::Consensus, replica::Replica};
 use disco_model::{
-    instance::InstanceState,
-    node::{NodeState, Role},
+    cluster::node::{NodeState, Role},
+    machines::instance::InstanceState,
 };
 
 /// How long the cluster may take to come to rest after all faults have ended.
@@ -42,7 +41,7 @@ pub fn play_in(world: &mut World) {
         return forks::play_in(world);
     }
     if world.options.load {
-        return crate::load::play_in(world);
+        return crate::machines::load::play_in(world);
     }
     world.begin_workload();
     world.begin_faults();

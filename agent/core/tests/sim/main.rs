@@ -8,64 +8,24 @@
 //!
 //! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
-mod addresses;
-mod applies;
-mod authority;
-mod calls;
-mod certificate_status;
 mod checkers;
-mod clients;
-mod clock;
-mod cloud;
-mod containers;
+mod cluster;
 mod counts;
-mod crowd;
-mod disk;
-mod ebs;
-mod ebs_ending;
-mod effects;
 mod epilogue;
-mod faults;
-mod filled;
-mod forks;
 mod gauntlet;
-mod guests;
-mod health;
 mod history;
-mod large;
-mod leases;
 mod linear;
-mod links;
-mod load;
-mod logs;
-mod loss;
 mod machines;
-mod moves;
 mod mutants;
 mod network;
-mod node;
-mod notices;
-mod old_disks;
-mod operator;
 mod options;
-mod own_files;
 mod plays;
 mod projects;
-mod promotion;
-mod reach;
-mod returns;
 mod rng;
 mod runner;
-mod schedules;
-mod scripts;
-mod secrets;
-mod service_links;
 mod services;
-mod sleep;
-mod tasks;
-mod time;
 mod trace;
-mod upgrades;
+mod volumes;
 mod workload;
 mod world;
 
@@ -112,7 +72,7 @@ fn main() -> ExitCode {
     };
     linear::check_the_checker();
     if let Some(nodes) = args.nodes {
-        large::play(nodes, args.seed.unwrap_or(1));
+        cluster::large_cluster::play(nodes, args.seed.unwrap_or(1));
         return ExitCode::SUCCESS;
     }
     runner::listen_to_panics();

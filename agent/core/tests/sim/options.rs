@@ -106,9 +106,9 @@ pub struct Options {
     /// with a second machine that has a copy of a disk.
     pub ending_is_old: bool,
     pub ending_is_doubled: bool,
-    /// Whether the history consists of managers whose states differ (`forks.rs`).
+    /// Whether the history consists of managers whose states differ (`cluster/forks.rs`).
     pub forks: bool,
-    /// Whether the history consists of tasks and nodes that follow the load (`load.rs`).
+    /// Whether the history consists of tasks and nodes that follow the load (`machines/load.rs`).
     pub load: bool,
     /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
@@ -192,7 +192,7 @@ impl Options {
         // Earlier releases know only clouds that remember, and such a cloud has no disks.
         options.cloud_forgets &= !options.ebs && !options.older_build;
         if options.ebs {
-            // EC2 never reports a machine as stopped because a process hangs. `ebs.rs` does not model copies of a machine's own disk.
+            // EC2 never reports a machine as stopped because a process hangs. `volumes/ebs.rs` does not model copies of a machine's own disk.
             (options.hang_every_ms, options.old_disk_every_ms, options.double_every_ms) = (0, 0, 0);
         }
         options.health &= !options.older_build;

@@ -5,15 +5,17 @@
 //!
 //! A *history* is one run of the simulator with one seed.
 
-use crate::{counts::Counts, forks, history, options::Options, rng::Rng, trace::Lines, world::World};
+use crate::{cluster::forks, counts::Counts, history, options::Options, rng::Rng, trace::Lines, world::World};
 use disco_core::logic::raft::Consensus;
 use disco_model::{
+    base::ids::RequestId,
+    cluster::{
+        node::{OnStop, Role},
+        settings::SettingsChange,
+    },
     command::Command,
-    ids::RequestId,
     io::Input,
-    node::{OnStop, Role},
     query::{Answer, Op, Query, Request, View},
-    settings::SettingsChange,
 };
 
 pub const PLAYS: &[(&str, &str)] = &[
@@ -173,7 +175,7 @@ impl Stage {
                 Ok(())
             }
             ["visitors"] => {
-                crate::load::play_in(&mut self.world);
+                crate::machines::load::play_in(&mut self.world);
                 Ok(())
             }
             ["heal"] => {

@@ -1,28 +1,34 @@
-//! The users of the cluster: clients (`clients.rs`), one administrator, and thieves that use another node's token.
+//! The users of the cluster: clients (`cluster/clients.rs`), one administrator, and thieves that use another node's token.
 //!
 //! The cluster is *at rest* when it has reached the desired state and nothing changes any more. A *mutant* is a deliberate bug that the
 //! checkers must find (`mutants.rs`).
 
 use crate::{
-    calls::{Caller, shown},
-    clients::{Client, TRIES_MAX},
-    cloud::Cloud,
+    cluster::{
+        clients::{Client, TRIES_MAX},
+        guests::Guests,
+    },
     counts::Count,
-    guests::Guests,
     mutants::Mutant,
-    node::Body,
     options::Options,
-    world::{Event, World},
+    world::{
+        Event, World,
+        calls::{Caller, shown},
+        cloud::Cloud,
+        node::Body,
+    },
 };
 use disco_model::{
+    base::ids::{NodeId, RequestId},
+    cluster::{
+        node::{NodeState, Role},
+        settings::SettingsChange,
+    },
     command::{Command, Joiner},
-    ids::{NodeId, RequestId},
     io::Keyring,
-    node::{NodeState, Role},
-    project::Project,
+    projects::project::Project,
     query::{Answer, Op, Principal, Request, Written},
-    settings::SettingsChange,
-    volume::VolumeChange,
+    volumes::volume::VolumeChange,
 };
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -60,9 +66,9 @@ pub struct Workload {
     /// The number of services for which no node has room while the cluster is at rest.
     pub blocked: u64,
     /// For each project: the final modules that the user has applied.
-    pub folders: crate::projects::Folders,
+    pub folders: crate::projects::second_project::Folders,
     /// The secrets in the most recent orders sent to any node. Only a mutant uses them.
-    pub secrets_sent: disco_model::secret::NodeSecrets,
+    pub secrets_sent: disco_model::projects::secret::NodeSecrets,
 }
 
 #[derive(Default)]
@@ -130,7 +136,11 @@ impl Workload {
     pub fn check_brakes(&self, cloud: &Cloud) {
         // The cluster cannot prevent the machine of a late repetition. It must end it before it comes to rest.
         let active = cloud.active()
-            - cloud.late.iter().filter(|id| cloud.instances[*id].state != disco_model::instance::InstanceState::Terminated).count();
+            - cloud
+                .late
+                .iter()
+                .filter(|id| cloud.instances[*id].state != disco_model::machines::instance::InstanceState::Terminated)
+                .count();
         assert!(active <= self.max_nodes as usize, "violation: {active} instances are billed, but max_nodes is {}", self.max_nodes);
         let launches = cloud.by_operation.len();
         assert!(launches <= self.max_launches as usize, "violation: {launches} launches, but the limit is {}", self.max_launches);
@@ -289,7 +299,7 @@ impl World {
         match answer {
             Some(Answer::Written { result: Written::TokenCreated { token, .. }, .. }) => {
                 self.counts.add(Count::TokensMade);
-                if crate::time::expires_soon(&op) {
+                if crate::cluster::time::expires_soon(&op) {
                     self.short_token_made(&token);
                 } else if let Op::TokenCreate { uses, .. } = op {
                     self.guest_arrives(&token, uses);
@@ -327,7 +337,8 @@ impl World {
                         | Op::Command(Command::CaAdvance { .. })
                         | Op::Command(Command::AdminRevoke { .. })
                 );
-                let may = may || not_yet || has_volumes || crate::services::is_whim(&op) || crate::secrets::is_removal(&op);
+                let may =
+                    may || not_yet || has_volumes || crate::services::changes::is_whim(&op) || crate::projects::secrets::is_removal(&op);
                 assert!(may, "violation: {op:?} was refused: {code}: {why}");
                 self.workload.admin.current = None;
             }

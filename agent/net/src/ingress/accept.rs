@@ -1,22 +1,19 @@
 //! Accepts visitors' connections, up to the end of their handshakes.
 
 use super::{
+    capacity::{Price, Ticket},
     connection,
-    protocol::{
-        proxy_header::{self, Opening},
-        responder::Responder,
-    },
+    protocol::{proxy_header, proxy_header::Opening, responder::Responder},
     proxy::Front,
     reply::Reply,
-    room::{Price, Ticket},
     routing::Peer,
-    shared::Shared,
+    state::Shared,
     wire::{
         Wire,
         events::{Socket, now_ms, pause, within},
     },
 };
-use disco_model::ingress::VisitorLimit;
+use disco_model::network::ingress::VisitorLimit;
 use http::StatusCode;
 use rustix::{io::Errno, net::sockopt};
 use rustls::{Connection, ServerConnection};

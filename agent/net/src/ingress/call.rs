@@ -8,14 +8,14 @@ use super::{
         http2,
         responder::Responder,
     },
-    shared::Shared,
+    state::Shared,
     tasks::{Goal, Lease, Line, NoLine, PATIENCE_MS},
     wire::{
         Wire,
         events::{Alarm, now_ms, within},
     },
 };
-use disco_model::{limits::HOLD_MS, task::TaskNumber};
+use disco_model::{base::limits::HOLD_MS, services::task::TaskNumber};
 use futures_lite::FutureExt;
 use h2::client::ResponseFuture;
 use http::{Method, StatusCode, Version};

@@ -1,21 +1,22 @@
 //! Takes the requests from a visitor's connection, and decides when that ends.
 
 use super::{
+    capacity::{Comfort, Price},
     protocol::{
         head::{Arrival, Flaw, Request},
-        http2::{self, Frames, SMALL_FRAMES_BYTES, UNSENT_BYTES},
+        http2,
+        http2::{Frames, SMALL_FRAMES_BYTES, UNSENT_BYTES},
         responder::Responder,
     },
     proxy::Front,
     reply::Reply,
-    room::{Comfort, Price},
     wire::{
         Wire,
         buffer::Buffer,
         events::{Alarm, now_ms, within},
     },
 };
-use disco_model::limits::{HEAD_BYTES_MAX, REQUESTS_PER_VISITOR_MAX};
+use disco_model::base::limits::{HEAD_BYTES_MAX, REQUESTS_PER_VISITOR_MAX};
 use futures_lite::FutureExt;
 use std::{
     future::poll_fn,

@@ -3,11 +3,11 @@
 use super::{
     accept::{accept, prepare},
     messages::{Message, Seen},
-    shared::Shared,
+    state::Shared,
     table::Table,
-    wire::events::{self, Socket},
+    wire::{events, events::Socket},
 };
-use crate::life::{self, About};
+use crate::{lifecycle, lifecycle::About};
 use async_channel::Sender;
 use disco_os::{descriptor, frame};
 use futures_lite::{AsyncReadExt, FutureExt};
@@ -101,7 +101,7 @@ impl Control {
                 }
                 Message::Listeners => {
                     let open: Vec<_> = self.listeners.borrow().iter().flatten().map(|listener| listener.socket.clone()).collect();
-                    life::send_listeners(&stream, &open).await?;
+                    lifecycle::send_listeners(&stream, &open).await?;
                 }
                 Message::Look => {
                     let [http, https] = self.listeners.borrow().each_ref().map(|listener| Some(listener.as_ref()?.address.to_string()));

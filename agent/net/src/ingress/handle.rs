@@ -8,16 +8,18 @@ use super::{
     watch::Watch,
 };
 use crate::{
-    life::{
-        self, Place,
+    lifecycle,
+    lifecycle::{
+        Place,
         keeper::{Charge, Keeper},
     },
-    links::{self, Links},
+    links,
+    links::Links,
 };
 use disco_model::{
-    ingress::{IngressTable, Route, VisitorLoad, VisitorTrouble},
-    runner::Resident,
-    secret::SecretValue,
+    network::ingress::{IngressTable, Route, VisitorLoad, VisitorTrouble},
+    projects::secret::SecretValue,
+    services::runner::Resident,
 };
 use disco_os::{descriptor, frame};
 use minicbor::Decode;
@@ -93,7 +95,7 @@ impl Ingress {
     }
 
     async fn ask<T: for<'b> Decode<'b, ()>>(&self, question: Message) -> Option<T> {
-        life::ask(&self.keeper.place.connect(Resident::Ingress).await.ok()?, &question).await.ok()
+        lifecycle::ask(&self.keeper.place.connect(Resident::Ingress).await.ok()?, &question).await.ok()
     }
 }
 
@@ -146,7 +148,7 @@ impl Charge for Supplies {
             self.learn(Facts::default());
             return Ok(None);
         }
-        let seen: Seen = life::ask(to, &Message::Look).await?;
+        let seen: Seen = lifecycle::ask(to, &Message::Look).await?;
         let problem = (!is_whole).then(|| "protected routes are closed until the upgrade has replaced `discod ingress`".into());
         let (mut again, mut facts) = (None, Facts { http: seen.http, https: seen.https, problem });
         // Open the HTTPS port only if there is a certificate. Without one, every handshake would fail.
@@ -178,7 +180,7 @@ impl Charge for Supplies {
 /// a shorter path would get their requests.
 pub(crate) async fn give_table(to: &Async<UnixStream>, mut table: IngressTable) -> io::Result<bool> {
     let is_protected = |route: &Route| route.options.as_ref().is_some_and(|options| options.protects());
-    let is_whole = !table.routes.iter().any(is_protected) || life::ask::<Seen>(to, &Message::Look).await?.knows_options == Some(true);
+    let is_whole = !table.routes.iter().any(is_protected) || lifecycle::ask::<Seen>(to, &Message::Look).await?.knows_options == Some(true);
     for route in table.routes.iter_mut().filter(|route| !is_whole && is_protected(route)) {
         (route.logins, route.redirect) = (Some(SecretValue::new(Vec::new())), None);
     }
@@ -199,7 +201,10 @@ pub(crate) async fn give_links(to: &Async<UnixStream>, links: UnixStream) -> io:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::{address_range::AddressRange, public::PublicName, route_options::RouteOptions};
+    use disco_model::{
+        base::address_range::AddressRange,
+        network::{public::PublicName, route_options::RouteOptions},
+    };
 
     #[test]
     fn a_process_that_would_ignore_a_protection_gets_the_route_closed() -> io::Result<()> {

@@ -2,7 +2,7 @@
 
 use crate::links::{Visit, Visited};
 use async_channel::{Receiver, Sender};
-use disco_model::task::TaskNumber;
+use disco_model::services::task::TaskNumber;
 use disco_os::{descriptor, frame};
 use futures_lite::AsyncReadExt;
 use smol::{Async, lock::Mutex};

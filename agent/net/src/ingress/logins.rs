@@ -5,7 +5,7 @@ use base64::{
     Engine,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
-use disco_model::{limits::WRONG_LOGINS_KEPT, secret::SecretValue};
+use disco_model::{base::limits::WRONG_LOGINS_KEPT, projects::secret::SecretValue};
 use disco_os::helpers;
 use proto::Source;
 use ring::hmac::{self, HMAC_SHA256, Key};

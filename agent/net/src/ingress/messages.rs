@@ -1,7 +1,7 @@
 //! The messages from the daemon to the process `discod ingress`, encoded as described in `disco_os::frame`.
 
 use super::requests::Wanted;
-use disco_model::ingress::IngressTable;
+use disco_model::network::ingress::IngressTable;
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -36,7 +36,7 @@ pub enum Message {
         #[n(0)]
         follow: bool,
     },
-    /// The answer is [`crate::life::About`].
+    /// The answer is [`crate::lifecycle::About`].
     #[n(16)]
     About,
     /// Asks for duplicates of the listening sockets.

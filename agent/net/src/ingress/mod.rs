@@ -1,4 +1,4 @@
-//! Serves the public names of the cluster's services: HTTP and HTTPS for visitors from outside. `agent/model/src/ingress.rs` defines the table of
+//! Serves the public names of the cluster's services: HTTP and HTTPS for visitors from outside. `agent/model/src/network/ingress.rs` defines the table of
 //! these names.
 //!
 //! A separate process, `discod ingress`, does this work. The process keeps running while the node serves public names. If the node runs as
@@ -13,6 +13,7 @@
 
 mod accept;
 mod call;
+mod capacity;
 mod connection;
 mod control;
 mod handle;
@@ -27,9 +28,8 @@ mod protocol;
 mod proxy;
 mod reply;
 mod requests;
-mod room;
 mod routing;
-mod shared;
+mod state;
 mod table;
 mod tasks;
 mod tls;

@@ -1,7 +1,7 @@
 //! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the privileges to open them itself.
 
-use crate::{life::runner, links::Place};
-use disco_model::runner::LinkRequest;
+use crate::{lifecycle::runner, links::Place};
+use disco_model::services::runner::LinkRequest;
 use disco_os::port_holder;
 use std::{
     io::{self, ErrorKind},

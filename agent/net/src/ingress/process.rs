@@ -1,13 +1,8 @@
 //! The main loop of the process `discod ingress`, the HTTP proxy for visitors.
 
-use super::{
-    control::Control,
-    shared::Shared,
-    wire::{self, events},
-};
-use disco_model::service::USER_INGRESS;
-use disco_os::syscall::Watchdog;
-use disco_os::{resident::Life, syscall};
+use super::{control::Control, state::Shared, wire, wire::events};
+use disco_model::services::service::USER_INGRESS;
+use disco_os::{resident::Life, syscall, syscall::Watchdog};
 use smol::Async;
 use std::{
     io::{self, ErrorKind},

@@ -2,27 +2,30 @@
 
 use super::{
     call::{Call, Failure},
-    headers,
-    logins::{self, Verdict},
+    capacity::{Comfort, Price, Ticket},
+    headers, logins,
+    logins::Verdict,
     protocol::{
         body::Stage,
         fields::{Fields, is_alike},
-        gzip::{self, Gzip},
+        gzip,
+        gzip::Gzip,
         head::{Answer, Length, Request},
         responder::Responder,
     },
     reply::Reply,
     requests::Running,
-    room::{Comfort, Price, Ticket},
     routing::{Peer, Routed},
-    shared::Shared,
+    state::Shared,
     tasks::{Door, Goal},
     wire::events::now_ms,
 };
 use disco_model::{
-    ingress::VisitorLimit,
-    route_options::{ForwardAuth, TaskProtocol},
-    secret::SecretValue,
+    network::{
+        ingress::VisitorLimit,
+        route_options::{ForwardAuth, TaskProtocol},
+    },
+    projects::secret::SecretValue,
 };
 use http::{Method, StatusCode, Version};
 use std::{

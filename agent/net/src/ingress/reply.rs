@@ -10,8 +10,8 @@ use super::{
     wire::buffer::Buffer,
 };
 use disco_model::{
-    ingress::VisitorLimit,
-    limits::{HEAD_BYTES_MAX, HEAD_LINES_MAX},
+    base::limits::{HEAD_BYTES_MAX, HEAD_LINES_MAX},
+    network::ingress::VisitorLimit,
 };
 use http::StatusCode;
 use std::future::poll_fn;

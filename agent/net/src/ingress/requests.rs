@@ -4,10 +4,10 @@
 
 use super::{protocol::head::Request, wire::events::now_ms};
 use disco_model::{
-    deploy::WEBHOOKS,
-    ingress::Route,
-    limits::{REQUEST_PATH_CHARS_MAX, REQUESTS_KEPT},
-    task::TaskNumber,
+    base::limits::{REQUEST_PATH_CHARS_MAX, REQUESTS_KEPT},
+    network::ingress::Route,
+    projects::deploy::WEBHOOKS,
+    services::task::TaskNumber,
 };
 use disco_os::wall_clock::wall_ms;
 use minicbor::{Decode, Encode};

@@ -11,10 +11,12 @@ use super::{
     tasks::Door,
 };
 use disco_model::{
-    ingress::Route,
-    public::is_wildcard,
-    route_options::{RouteOptions, TaskProtocol},
-    task::TaskNumber,
+    network::{
+        ingress::Route,
+        public::is_wildcard,
+        route_options::{RouteOptions, TaskProtocol},
+    },
+    services::task::TaskNumber,
 };
 use http::{Method, StatusCode};
 use proto::Source;
@@ -221,7 +223,7 @@ fn may_lead_to(path: &str, prefix: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::public::PublicName;
+    use disco_model::network::public::PublicName;
 
     #[test]
     fn only_a_declared_timeout_ends_a_quiet_grpc_call() {

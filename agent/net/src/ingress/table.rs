@@ -2,10 +2,12 @@
 //! connections.
 
 use disco_model::{
-    address_range::AddressRange,
-    deploy::is_webhook_path,
-    ingress::{IngressTable, Route, ServedCertificate, TEST_TOKEN},
-    public::PublicName,
+    base::address_range::AddressRange,
+    network::{
+        ingress::{IngressTable, Route, ServedCertificate, TEST_TOKEN},
+        public::PublicName,
+    },
+    projects::deploy::is_webhook_path,
 };
 use rustls::{
     crypto::ring::sign::any_supported_type,

@@ -15,8 +15,8 @@ use super::{
 };
 use crate::links::Visit;
 use disco_model::{
-    limits::{HEAD_BYTES_MAX, HOLD_MS},
-    task::TaskNumber,
+    base::limits::{HEAD_BYTES_MAX, HOLD_MS},
+    services::task::TaskNumber,
 };
 use futures_lite::FutureExt;
 use h2::client::SendRequest;

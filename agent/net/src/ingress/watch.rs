@@ -1,11 +1,11 @@
 //! In the daemon: notices when `discod ingress` refuses visitors, or has died.
 
 use super::messages::Message;
-use crate::life::Place;
+use crate::lifecycle::Place;
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    ingress::{VisitorLimit, VisitorLoad, VisitorTrouble},
-    runner::Resident,
+    network::ingress::{VisitorLimit, VisitorLoad, VisitorTrouble},
+    services::runner::Resident,
 };
 use disco_os::frame;
 use futures_lite::FutureExt;

@@ -3,7 +3,7 @@
 //! Once a task was named as idle, the daemon may be stopping it, whatever it has last said. So no connection passes until the daemon has
 //! answered a later demand.
 
-use disco_model::{
+use disco_model::services::{
     sleep::{Demand, Sleeper, Supply, Wakefulness},
     task::TaskNumber,
 };

@@ -5,17 +5,21 @@ use super::{
     LinkFacts,
     messages::{Message, Setting},
 };
-use crate::life::{
-    self, Place,
-    keeper::{Charge, Keeper},
-    runner,
+use crate::{
+    lifecycle,
+    lifecycle::{
+        Place,
+        keeper::{Charge, Keeper},
+        runner,
+    },
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    link::LinkTable,
-    network::NetworkLimit,
-    runner::{LinkRequest, Resident},
-    task::TaskNumber,
+    network::{link::LinkTable, table::NetworkLimit},
+    services::{
+        runner::{LinkRequest, Resident},
+        task::TaskNumber,
+    },
 };
 use disco_os::{descriptor, frame};
 use proto::Spawner;
@@ -108,7 +112,7 @@ impl Links {
     /// The process does not answer.
     pub async fn facts(&self) -> io::Result<Vec<LinkFacts>> {
         let Ok(stream) = self.keeper.place.connect(Resident::Links).await else { return Ok(Vec::new()) };
-        life::ask(&stream, &Message::Facts).await
+        lifecycle::ask(&stream, &Message::Facts).await
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tells the daemon which limits of the network this node has reached.
 
-use super::{public_ports::is_foreign_address, shared::Shared};
-use disco_model::network::NetworkLimit;
+use super::{proxy::public_ports::is_foreign_address, state::Shared};
+use disco_model::network::table::NetworkLimit;
 use disco_os::frame;
 use smol::Async;
 use std::{

@@ -1,7 +1,11 @@
 //! The messages from the daemon to the process `discod links`, encoded as described in `disco_os::frame`. Also the messages between the
 //! `discod links` processes of two nodes. These travel over a reusable TLS connection that is called a carrier.
 
-use disco_model::{ids::NodeId, link::LinkTable, network::Address, task::TaskNumber};
+use disco_model::{
+    base::ids::NodeId,
+    network::{link::LinkTable, table::Address},
+    services::task::TaskNumber,
+};
 use minicbor::{Decode, Encode, bytes::ByteVec};
 
 /// A message from the daemon. The first message of a connection says what the connection is for.
@@ -34,7 +38,7 @@ pub(crate) enum Message {
     /// Wake this task, and keep it awake while the connection is open. The answer is an `Option<String>` with the reason for a failure.
     #[n(11)]
     Errand(#[n(0)] TaskNumber),
-    /// The answer is [`crate::life::About`].
+    /// The answer is [`crate::lifecycle::About`].
     #[n(16)]
     About,
     /// Asks for duplicates of the sockets that listen at addresses of the node.

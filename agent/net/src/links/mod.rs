@@ -1,5 +1,5 @@
 //! Forwards TCP connections between services, on one node or between nodes. A link allows one service to connect to another.
-//! `agent/model/src/link.rs` has the table of all links.
+//! `agent/model/src/network/link.rs` has the table of all links.
 //!
 //! A separate process, `discod links`, does this work. The process runs as long as the node has links or public ports. Because it is
 //! separate from the daemon, connections stay open when the daemon restarts or hangs, and heavy traffic does not delay the daemon's
@@ -14,46 +14,32 @@
 //! All that is the proxy. Containers with an address need it only for services that packets cannot reach. The kernel routes their packets in
 //! the node's `switch`, and `routing` moves those for other nodes over `lanes`. `names` is their name server.
 
-mod answers;
-mod buffers;
-mod carrier;
+mod connection_slots;
 mod demand;
-mod dialing;
-mod entry;
-mod exit;
-mod facts;
+mod dns;
+mod hand_over;
 mod handle;
-mod join;
-mod keys;
-mod lanes;
 mod limits;
-mod listeners;
 mod messages;
-mod names;
-mod offers;
-mod packets;
-mod places;
+mod name_server;
 pub mod process;
-mod public_ports;
-mod relay;
-mod resolver;
-mod routing;
-mod shared;
+mod proxy;
 mod sleep;
 mod sleep_handle;
 mod sleepers;
-mod succession;
+mod state;
+mod statistics;
 mod switch;
 mod switch_client;
 mod switch_order;
-mod visits;
+mod transport;
 
-pub use crate::life::Place;
-pub use facts::LinkFacts;
+pub use crate::lifecycle::Place;
 pub use handle::Links;
 pub use messages::{Visit, Visited};
 pub use sleep_handle::SleepTalk;
+pub use statistics::LinkFacts;
 
-pub(crate) use carrier::within;
 pub(crate) use handle::{for_visitors, give_table, without_duties};
 pub(crate) use messages::Message;
+pub(crate) use transport::carrier::within;

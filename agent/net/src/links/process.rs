@@ -1,19 +1,17 @@
 //! The main loop of the process `discod links`, which forwards connections between services.
 
 use super::{
-    entry, exit, limits,
-    listeners::Listeners,
+    limits,
     messages::{Message, Setting},
-    names,
-    offers::Offers,
-    public_ports::PublicPorts,
-    routing,
-    shared::{Shared, TABLES_DIFFER},
-    sleep, switch_client, visits,
+    name_server,
+    proxy::{entry, exit, listeners::Listeners, offers::Offers, public_ports::PublicPorts, routing, visits},
+    sleep,
+    state::{Shared, TABLES_DIFFER},
+    switch_client,
 };
-use crate::life::{self, About};
+use crate::{lifecycle, lifecycle::About};
 use async_channel::Receiver;
-use disco_model::{ids::NodeId, link::LinkTable, task::TaskNumber};
+use disco_model::{base::ids::NodeId, network::link::LinkTable, services::task::TaskNumber};
 use disco_os::{descriptor, frame, resident::Life, syscall};
 use futures_lite::{FutureExt, future::yield_now};
 use minicbor::bytes::ByteVec;
@@ -135,14 +133,14 @@ async fn serve(shared: Rc<Shared>, program: Rc<str>, stream: Async<UnixStream>) 
                 let about = About { pid: std::process::id(), program: (*program).to_owned(), is_ready: shared.succession.is_ready() };
                 frame::send(&mut &stream, &about).await?;
             }
-            Message::Listeners => life::send_listeners(&stream, &shared.succession.listeners()).await?,
+            Message::Listeners => lifecycle::send_listeners(&stream, &shared.succession.listeners()).await?,
             Message::Visits => return Box::pin(visits::serve(shared, stream)).await,
             Message::Name { task, question } => {
                 // The relay asks again if the connection closes.
                 if !has_seat(&shared, task) {
                     return Ok(());
                 }
-                frame::send(&mut &stream, &names::answer_relay(&shared, task, &question).map(ByteVec::from)).await?;
+                frame::send(&mut &stream, &name_server::answer_relay(&shared, task, &question).map(ByteVec::from)).await?;
             }
             Message::Call { task, to, port } => {
                 let caller = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;

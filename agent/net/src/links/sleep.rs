@@ -1,13 +1,13 @@
-//! Tells the daemon which tasks must sleep or wake (`model::sleep`), and keeps the services that they need awake, on any node.
+//! Tells the daemon which tasks must sleep or wake (`model::services::sleep`), and keeps the services that they need awake, on any node.
 
 use super::{
     demand::Purpose,
-    entry, exit,
     messages::{ONLY_WAKE, Open},
-    shared::Shared,
+    proxy::{entry, exit},
+    state::Shared,
 };
 use async_io::Timer;
-use disco_model::{link::Endpoint, task::TaskNumber};
+use disco_model::{network::link::Endpoint, services::task::TaskNumber};
 use disco_os::frame;
 use futures_lite::{AsyncReadExt, FutureExt};
 use smol::{Async, Task};

@@ -1,9 +1,9 @@
-//! The daemon's end of its talk with `discod links` about sleep (`model::sleep`).
+//! The daemon's end of its talk with `discod links` about sleep (`model::services::sleep`).
 
 use super::{Links, messages::Message};
-use crate::life::Place;
+use crate::lifecycle::Place;
 use async_channel::{Receiver, Sender};
-use disco_model::{
+use disco_model::services::{
     runner::Resident,
     sleep::{Demand, Supply},
     task::TaskNumber,

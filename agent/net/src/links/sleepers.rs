@@ -1,12 +1,12 @@
 //! What this process knows about the node's tasks with `sleep`. A connection to one waits here until the task is awake.
 
 use super::{
-    carrier::within,
     demand::{Book, Purpose},
+    transport::carrier::within,
 };
 use async_channel::Sender;
 use async_io::Timer;
-use disco_model::{
+use disco_model::services::{
     sleep::{Sleeper, Supply, Wakefulness},
     task::TaskNumber,
 };

@@ -2,18 +2,19 @@
 //! `switch_client` keeps it up to date.
 
 use super::{
-    carrier::within,
-    lanes::{Failure, Lanes},
     messages::Setting,
-    packets::Owners,
+    transport::{
+        carrier::within,
+        lanes::{Failure, Lanes},
+        packets::Owners,
+    },
 };
-use crate::life::runner;
+use crate::lifecycle::runner;
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    address_range::AddressRange,
-    ids::NodeId,
-    runner::{LinkAnswer, LinkRequest},
-    switch::Traffic,
+    base::{address_range::AddressRange, ids::NodeId},
+    network::switch::Traffic,
+    services::runner::{LinkAnswer, LinkRequest},
 };
 use disco_os::descriptor;
 use smol::{Async, lock::Mutex};

@@ -2,14 +2,20 @@
 //!
 //! The switch outlives the runner. So while the runner is away, packets and names go on with the descriptors that it has given before.
 
-use super::{carrier::resolve, entry, listeners::accept_one, names, routing, shared::Shared, switch::AWAY, switch_order};
-use crate::life::runner;
+use super::{
+    name_server,
+    proxy::{entry, listeners::accept_one, routing},
+    state::Shared,
+    switch::AWAY,
+    switch_order,
+    transport::carrier::resolve,
+};
+use crate::lifecycle::runner;
 use async_io::Timer;
 use disco_model::{
-    address_range::AddressRange,
-    network::Address,
-    runner::{LinkAnswer, LinkRequest},
-    switch::SwitchOrder,
+    base::address_range::AddressRange,
+    network::{switch::SwitchOrder, table::Address},
+    services::runner::{LinkAnswer, LinkRequest},
 };
 use disco_os::{descriptor, frame};
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
@@ -122,8 +128,8 @@ impl Client {
         let tracked = File::from(next().await?);
         let tun = if has_tun { Some(Rc::new(Async::new(File::from(next().await?))?)) } else { None };
         self.serving = vec![
-            shared.executor.spawn(names::serve_udp(shared.clone(), udp)),
-            shared.executor.spawn(names::serve_tcp(shared.clone(), tcp)),
+            shared.executor.spawn(name_server::serve_udp(shared.clone(), udp)),
+            shared.executor.spawn(name_server::serve_tcp(shared.clone(), tcp)),
             shared.executor.spawn(accept_proxied(shared.clone(), proxy)),
         ];
         self.serving.extend(tun.clone().map(|tun| shared.executor.spawn(routing::send_all(shared.clone(), tun))));

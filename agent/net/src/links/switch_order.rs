@@ -2,12 +2,13 @@
 
 use super::messages::Setting;
 use disco_model::{
-    ids::NodeId,
-    link::PublishedPort,
-    network::{Address, Port},
-    switch::{ForwardedPort, SwitchOrder},
+    base::ids::NodeId,
+    network::{
+        link::PublishedPort,
+        switch::{EVERY_PORT, ForwardedPort, SwitchOrder},
+        table::{Address, Member, Port},
+    },
 };
-use disco_model::{network::Member, switch::EVERY_PORT};
 use std::{collections::BTreeSet, net::IpAddr};
 
 /// `bound`: the public ports that this process holds, with their addresses. `has_failed`: whether no lane to a node lives or opens.
@@ -48,9 +49,9 @@ pub(super) fn order<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::{
+    use disco_model::network::{
         link::LinkTable,
-        network::{NetworkTable, Peer, Seat},
+        table::{NetworkTable, Peer, Seat},
     };
 
     #[test]

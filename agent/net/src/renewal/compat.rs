@@ -2,16 +2,22 @@
 
 use super::Residents;
 use crate::{
-    ingress::{self, Seen},
-    life::{About, Place, ask, receive_listeners, runner},
-    links::{self, Visit, within},
+    ingress,
+    ingress::Seen,
+    lifecycle::{About, Place, ask, receive_listeners, runner},
+    links,
+    links::{Visit, within},
 };
 use disco_model::{
-    ingress::IngressTable,
-    link::{Endpoint, LinkTable, Target},
-    runner::{LinkAnswer, LinkRequest, Resident},
-    service::USER_INGRESS,
-    task::TaskNumber,
+    network::{
+        ingress::IngressTable,
+        link::{Endpoint, LinkTable, Target},
+    },
+    services::{
+        runner::{LinkAnswer, LinkRequest, Resident},
+        service::USER_INGRESS,
+        task::TaskNumber,
+    },
 };
 use disco_os::{
     descriptor, frame, helpers,

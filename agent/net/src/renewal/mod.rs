@@ -9,11 +9,13 @@
 mod compat;
 
 use crate::{
-    ingress::{self, Ingress, Seen},
-    life::{About, Place, Question, ask, receive_listeners},
-    links::{self, Links, within},
+    ingress,
+    ingress::{Ingress, Seen},
+    lifecycle::{About, Place, Question, ask, receive_listeners},
+    links,
+    links::{Links, within},
 };
-use disco_model::runner::{OldProcess, Resident, WhyOld};
+use disco_model::services::runner::{OldProcess, Resident, WhyOld};
 use disco_os::{
     descriptor, frame,
     resident::{self, Home, Rank},

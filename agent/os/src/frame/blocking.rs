@@ -1,7 +1,7 @@
 //! The same messages, for processes without async code.
 
 use super::{decode, framed, length};
-use disco_model::runner::MESSAGE_BYTES_MAX;
+use disco_model::services::runner::MESSAGE_BYTES_MAX;
 use minicbor::{Decode, Encode};
 use std::io::{self, ErrorKind, Read, Write};
 

@@ -2,7 +2,7 @@
 
 pub mod blocking;
 
-use disco_model::{codec, runner::MESSAGE_BYTES_MAX};
+use disco_model::{base::codec, services::runner::MESSAGE_BYTES_MAX};
 use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use minicbor::{Decode, Encode};
 use std::io::{self, ErrorKind};

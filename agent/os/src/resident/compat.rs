@@ -6,7 +6,7 @@
 
 use super::{Home, listens};
 use crate::syscall::{self, ProcessHandle};
-use disco_model::runner::Resident;
+use disco_model::services::runner::Resident;
 use rustix::{
     net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg, sockopt},
     process::{PidfdGetfdFlags, pidfd_getfd},

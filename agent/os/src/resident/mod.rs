@@ -19,7 +19,7 @@ use crate::{
     socket_path::SocketPath,
     syscall::{self, ChildSetup, prepare_child},
 };
-use disco_model::runner::Resident;
+use disco_model::services::runner::Resident;
 use rustix::{
     fs::Mode,
     net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType},

@@ -9,7 +9,7 @@ use super::{
     tags,
 };
 use crate::ProviderError;
-use disco_model::disk::{Attachment, DiskAnswer, DiskCall, DiskChange};
+use disco_model::volumes::disk::{Attachment, DiskAnswer, DiskCall, DiskChange};
 use sigv4_ec2::{Filter, InstanceState, Volume};
 
 /// The state of a disk whose hardware has failed. EC2 never repairs it (EBS User Guide, "Amazon EBS volume states").

@@ -2,8 +2,8 @@
 
 use super::{super::ProviderError, parameter, tags};
 use disco_model::{
-    ids::OperationId,
-    instance::parameter::{SPOT, ZONE},
+    base::ids::OperationId,
+    machines::instance::parameter::{SPOT, ZONE},
 };
 use sigv4_ec2::{Client, Error, ErrorCode, Instance, Market, RootDisk, RunInstances};
 use std::collections::BTreeMap;

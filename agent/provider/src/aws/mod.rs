@@ -20,11 +20,11 @@ pub use user_data::{section, user_data};
 
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, first_operation};
 use disco_model::{
-    disk::{DiskAnswer, DiskCall},
-    ids::{ClusterId, OperationId},
-    instance::{Attached, InstanceSeen, InstanceState},
-    node::PORT,
+    base::ids::{ClusterId, OperationId},
+    cluster::node::PORT,
+    machines::instance::{Attached, InstanceSeen, InstanceState},
     query::LaunchRequest,
+    volumes::disk::{DiskAnswer, DiskCall},
 };
 use error::aws_error;
 use sigv4_ec2::{Client, Filter, Instance, InstanceState as Ec2State};

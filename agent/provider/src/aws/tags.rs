@@ -1,6 +1,6 @@
 //! The tags by which we recognize our own resources. No other program uses their namespace.
 
-use disco_model::ids::{ClusterId, OperationId};
+use disco_model::base::ids::{ClusterId, OperationId};
 use sigv4_ec2::Tags;
 
 /// The cluster that a resource belongs to. Everything that we create has this tag.

@@ -10,8 +10,8 @@ use crate::{
     unit::{Beginning, NodeConfig},
 };
 use disco_model::{
-    ids::ClusterId,
-    instance::parameter::{SEEDS, SETUP},
+    base::ids::ClusterId,
+    machines::instance::parameter::{SEEDS, SETUP},
     query::LaunchRequest,
 };
 use disco_pki::{JoinToken, pem};
@@ -102,7 +102,7 @@ fn is_plain(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::ids::OperationId;
+    use disco_model::base::ids::OperationId;
     use disco_pki::Authority;
     use std::{collections::BTreeMap, io::Write as _, process};
 
@@ -110,7 +110,7 @@ mod tests {
         let parameters = [
             (SEEDS, "10.0.0.1:5080,10.0.0.2:5080"),
             (parameter::REGION, "eu-central-1"),
-            (SETUP, &format!("{:'<1$}", "END_OF_SETUP_0\n(", disco_model::limits::SETUP_BYTES_MAX)),
+            (SETUP, &format!("{:'<1$}", "END_OF_SETUP_0\n(", disco_model::base::limits::SETUP_BYTES_MAX)),
             (parameter::PROGRAM_SHA256_ARM64, "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"),
         ];
         LaunchRequest {

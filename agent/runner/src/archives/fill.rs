@@ -9,9 +9,9 @@ use super::{
 };
 use crate::{
     storage,
-    storage::{COPY_LOCK, beside, sized},
+    storage::{COPY_LOCK, beside, loop_volume},
 };
-use disco_model::runner::VolumeAnswer;
+use disco_model::services::runner::VolumeAnswer;
 use disco_os::{
     folder,
     frame::blocking::{receive, send},
@@ -41,7 +41,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let size = arguments.next().and_then(|bytes| bytes.to_str()?.parse().ok());
     let answer = match fill(&path, size, &daemon).and_then(|()| storage::look(&path)) {
         Ok(data) => VolumeAnswer::Data(data),
-        Err(error) => VolumeAnswer::Refused(sized::with_size(error.to_string(), size)),
+        Err(error) => VolumeAnswer::Refused(loop_volume::with_size(error.to_string(), size)),
     };
     if send(&mut daemon, &answer).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -50,7 +50,7 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
     // The child needs a descriptor on the node's disk to check the free space. Give it a plain file, because the descriptor of a folder
     // would give the child access to the other volumes.
     let disk = File::create(beside(volume, COPY_LOCK)).and_then(|_| File::open(beside(volume, COPY_LOCK)))?;
-    let path = &sized::enter(volume, size)?;
+    let path = &loop_volume::enter(volume, size)?;
     let new = beside(path, "new");
     folder::delete(&new)?;
     fs::create_dir(&new)?;

@@ -4,7 +4,7 @@
 //! crate `tar`, because it reads a "long name" of any size into memory. A tiny gzip file can contain a huge name that consists of zeros, so
 //! an attacker could easily exhaust the memory.
 
-use disco_model::limits::ARCHIVE_HEADER_BYTES_MAX;
+use disco_model::base::limits::ARCHIVE_HEADER_BYTES_MAX;
 use std::io::{self, ErrorKind, Read};
 
 const BLOCK: usize = 512;

@@ -9,7 +9,7 @@
 //! folder.
 
 use super::tar::{Entry, Kind, Tar};
-use disco_model::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
+use disco_model::base::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
 use rustix::{
     fs::{self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags},
     io::Errno,

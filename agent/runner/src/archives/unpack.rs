@@ -13,12 +13,15 @@ use crate::{
     layers,
     layers::{TooLittle, Unsynced},
 };
-use disco_model::{digest::Digest, limits::LAYER_BYTES_MAX, runner::LayerAnswer};
+use disco_model::{
+    base::{digest::Digest, limits::LAYER_BYTES_MAX},
+    services::runner::LayerAnswer,
+};
 use disco_os::{
     digest::Hashing,
     folder,
     frame::blocking::{receive, send},
-    room, syscall,
+    free_space, syscall,
     syscall::{Fork, Resource},
     user_namespace,
 };
@@ -119,7 +122,7 @@ impl Layer {
     fn unpack(&self, from: &UnixStream) -> io::Result<Option<Unsynced>> {
         let Some(unfinished) = self.claim()? else { return Ok(None) };
         let too_little = TooLittle::of(&self.folder, &self.digest);
-        let room = room::left(&unfinished.folder)?;
+        let room = free_space::left(&unfinished.folder)?;
         if too_little.was(room) {
             folder::delete(&unfinished.path)?;
             let why = format!("it needs more than the {} MiB that are left for images on this node's disk", room >> 20);
@@ -344,7 +347,7 @@ impl<R: Read> Read for Limited<R> {
         }
         if self.bytes >= self.checked {
             self.checked = self.bytes + CHECK_DISK_EVERY;
-            if room::left(&self.disk)? == 0 {
+            if free_space::left(&self.disk)? == 0 {
                 return Err(io::Error::new(ErrorKind::StorageFull, "this node's disk has no room for it"));
             }
         }

@@ -7,7 +7,7 @@
 
 use super::plan::{Plan, Process};
 use async_io::Timer;
-use disco_model::{network::Address, task::TaskNumber};
+use disco_model::{network::table::Address, services::task::TaskNumber};
 use disco_os::frame;
 use futures_lite::{AsyncReadExt, FutureExt};
 use minicbor::{Decode, Encode};
@@ -102,7 +102,7 @@ pub(super) struct RelayPort {
     #[n(2)]
     pub inside: u16,
     #[n(3)]
-    pub callers: super::tables::Callers,
+    pub callers: super::network::tables::Callers,
 }
 
 pub(super) fn send(mut to: &UnixStream, errand: &Errand) -> io::Result<()> {

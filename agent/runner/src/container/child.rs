@@ -4,16 +4,17 @@
 //! thread. For `Errand::Relay`, `Errand::Terminal` and `Errand::Try`, it does the work itself and executes no other program.
 
 use super::{
-    apparmor,
-    channel::{self, Errand},
-    confine::become_process,
-    link_rules,
+    channel,
+    channel::Errand,
+    confinement::become_process,
+    error::cannot,
+    network::{link_rules, veth},
     plan::{Network, Plan},
-    relay, root,
+    relay,
+    rootfs::root,
     rootless::attempt,
+    security::apparmor,
     terminal,
-    trouble::cannot,
-    veth,
 };
 use disco_os::{syscall, syscall::Fork};
 use rustix::{

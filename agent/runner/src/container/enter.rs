@@ -1,13 +1,17 @@
 //! Runs an additional program in a container, for `disco exec`.
 
 use super::{
-    channel::{self, Errand},
+    channel,
+    channel::Errand,
+    error::cannot,
     helper,
     plan::{Plan, single_command},
-    trouble::cannot,
 };
-use crate::{record::TaskFile, stage, stage::BESIDE};
-use disco_model::{
+use crate::{
+    record::TaskFile,
+    setup::{context, context::BESIDE},
+};
+use disco_model::services::{
     migration::awaits_program,
     runner::{ExecOrder, NodeInfo},
 };
@@ -70,12 +74,12 @@ pub(crate) fn start_beside(
                 // container's PID namespace, but is still a direct child of the runner.
                 move_into_thread_name_spaces(first.as_fd(), ThreadNameSpaceType::PROCESS_ID).map_err(cannot("enter the container"))?;
             }
-            stage::fork(&program, stdio, group, false)
+            context::fork(&program, stdio, group, false)
         };
         scope.spawn(fork).join().unwrap_or_else(|_| Err("cannot enter the container".into()))
     })?;
     let pid = child.pid;
-    stage::spare_nothing(pid);
+    context::spare_nothing(pid);
     let begun = child.release().map_err(|failure| format!("cannot enter the container: {}", failure.source));
     drop(program);
     begun?;

@@ -8,58 +8,34 @@
 //!
 //! The kernel removes mounts, namespaces and interfaces together with the container's last process. `end` removes the rest.
 
-mod apparmor;
-mod capabilities;
 mod channel;
 mod child;
-mod confine;
-mod copy;
-mod cover;
-mod deliver;
-mod devices;
-mod end;
+mod confinement;
 mod enter;
-mod expressions;
-mod files;
-mod firewall;
-mod given;
-mod hand_over;
+mod error;
 mod helper;
-mod host_folders;
-mod legacy;
-pub(crate) mod link_rules;
-mod mounts;
-mod namespace;
 mod netlink;
-mod nfs;
-mod parts;
+pub(crate) mod network;
 mod plan;
 mod planned_mounts;
 mod relay;
-mod root;
+mod rootfs;
 mod rootless;
-mod routes;
-mod seccomp;
-mod sets;
+mod security;
 mod signals;
 mod start;
-pub(crate) mod switch;
-mod tables;
 mod terminal;
 #[cfg(test)]
 mod tests;
-mod trouble;
 mod users;
-mod veth;
 pub mod volumes;
-mod wiring;
 
 pub use child::main;
-pub use end::clean;
 pub(crate) use enter::{open_terminal, start_beside};
-pub(crate) use mounts::own_folders;
-pub(crate) use namespace::listening;
+pub(crate) use netlink::namespace::listening;
+pub(crate) use network::attachment::{adopt, reconnect, reserve};
+pub use network::cleanup::clean;
+pub(crate) use rootfs::mounts::own_folders;
 pub use rootless::{NoContainers, check};
 pub(crate) use signals::{hears, to_end};
 pub(crate) use start::{Building, start};
-pub(crate) use wiring::{adopt, reconnect, reserve};

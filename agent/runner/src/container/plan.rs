@@ -4,23 +4,30 @@
 //! Images rely on Docker's rules for entrypoints, commands and variables, so this module follows the same rules.
 
 use super::{
-    capabilities,
     planned_mounts::{Attached, Earlier, inside, mounts},
+    security::capabilities,
 };
-use crate::stage::{link_variables, marks};
+use crate::setup::context::{link_variables, marks};
 use disco_model::{
-    container::{ContainerSpec, Content, ImageConfig},
-    link::{link_address, link_address_on_node},
-    migration::awaits_program,
-    network::Address,
-    network_options::NetworkMode,
-    runner::NodeInfo,
-    secret,
-    secret::{SecretValue, TaskSecrets},
-    service::ServiceSpec,
-    service_network::{self, HOST_NAME_BYTES_MAX},
-    surroundings::{FileRights, Limit, Surroundings, check_sysctl},
-    task::TaskOrder,
+    network::{
+        link::{link_address, link_address_on_node},
+        network_options::NetworkMode,
+        service_network,
+        service_network::HOST_NAME_BYTES_MAX,
+        table::Address,
+    },
+    projects::{
+        secret,
+        secret::{SecretValue, TaskSecrets},
+    },
+    services::{
+        container::{ContainerSpec, Content, ImageConfig},
+        container_options::{FileRights, Limit, Surroundings, check_sysctl},
+        migration::awaits_program,
+        runner::NodeInfo,
+        service::ServiceSpec,
+        task::TaskOrder,
+    },
 };
 use minicbor::{Decode, Encode};
 use std::{collections::BTreeMap, fmt, net::Ipv4Addr};

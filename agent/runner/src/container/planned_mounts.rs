@@ -1,14 +1,14 @@
 //! The part of a container's plan that says what is mounted where, and what a new volume begins with.
 
-use super::volumes::names_of;
+use super::volumes::folders::names_of;
 use disco_model::{
-    builds::CACHE,
-    container::{ContainerSpec, Filling, ImageConfig, Mount, MountSource, Part},
-    image_volumes::uncovered,
-    key_socket,
-    nfs::NfsShare,
-    service::single_of,
-    task::TaskOrder,
+    projects::{builds::CACHE, key_socket},
+    services::{
+        container::{ContainerSpec, Filling, ImageConfig, Mount, MountSource, Part},
+        service::single_of,
+        task::TaskOrder,
+    },
+    volumes::{image_volumes::uncovered, nfs::NfsShare},
 };
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;

@@ -3,11 +3,7 @@
 //! The container is in a user namespace in which the node's user is root (`user_namespace`). There, an ordinary user may mount overlayfs
 //! (Linux 5.11) and may make all other namespaces. `relay` connects the network.
 
-use super::{
-    channel::{self, Errand},
-    helper,
-    trouble::cannot,
-};
+use super::{channel, channel::Errand, error::cannot, helper};
 use disco_os::{
     syscall,
     syscall::{HeldChild, wait_for},

@@ -1,33 +1,42 @@
 //! Starts a container, from the runner's side.
 
 use super::{
-    channel::{self, Errand},
-    end, hand_over, helper,
-    host_folders::HostFolders,
-    namespace::{inside, network_of},
+    channel,
+    channel::Errand,
+    error::cannot,
+    helper,
+    netlink::namespace::{inside, network_of},
+    network::{
+        attachment,
+        attachment::{address_of, connect, doors_of, reserve, spread},
+        cleanup,
+        switch::{Plug, SharedSwitch},
+        tables::Door,
+        veth::{GATEWAY, Link},
+    },
     plan::{Network, Places, Plan},
     relay,
-    switch::{Plug, SharedSwitch},
-    tables::Door,
+    rootfs::hand_over,
     terminal,
-    trouble::cannot,
-    veth::{GATEWAY, Link},
-    volumes,
-    wiring::{self, address_of, connect, doors_of, reserve, spread},
+    volumes::{folders, host_folders::HostFolders},
 };
 use crate::{
-    ports,
     record::{TAKES_OVER, TaskFile, TaskNetwork},
-    stage::{Means, Request, Stage, Started, unrecorded},
+    setup::{
+        context::{Means, Request, Stage, Started, unrecorded},
+        link_wait::{give_up, until_open},
+        ports,
+    },
     storage,
-    waiting::{give_up, until_open},
 };
 use async_channel::Receiver;
 use disco_model::{
-    runner::{NodeInfo, VOLUMES},
-    service::PortSpec,
-    task::TaskOrder,
-    units,
+    base::units,
+    services::{
+        runner::{NodeInfo, VOLUMES},
+        service::PortSpec,
+        task::TaskOrder,
+    },
 };
 use disco_os::{
     helpers,
@@ -101,7 +110,7 @@ impl Building {
                 let (child, mut task, means, reason) = (self.child, self.task, self.means, why.clone());
                 let undo = move || {
                     drop(child);
-                    end::clean(&mut task);
+                    cleanup::clean(&mut task);
                     give_up(&means, &mut task, &reason);
                 };
                 helpers::unblock(undo).await;
@@ -204,7 +213,7 @@ pub(crate) fn start(
         before.as_ref().and_then(|task| task.network.as_ref()).map_or_else(|| spread(order.number.0, node.node), |network| network.link);
     if let Some(before) = &mut before {
         // Clean up after the last run, in case the runner was killed before it could do so.
-        end::clean(before);
+        cleanup::clean(before);
     }
     let host = own_address(&node.host);
     let address = |port: &PortSpec| if container.host_network { host } else { address_of(port, host) };
@@ -252,7 +261,7 @@ pub(crate) fn start(
     }
     let (shared, mut switched) = order
         .joins
-        .map(|owner| wiring::join(&mut plan, &means.tasks, owner))
+        .map(|owner| attachment::join(&mut plan, &means.tasks, owner))
         .transpose()?
         .map_or((None, None), |(network, switched)| (Some(network), switched));
     let gateway = if container.host_network { Ipv4Addr::LOCALHOST } else { GATEWAY };
@@ -261,7 +270,7 @@ pub(crate) fn start(
     let folder = means.tasks.folder(order.number);
     let named = order.spec.data().zip(order.volumes.iter().copied()).filter(|(name, _)| !name.starts_with('/'));
     let with_path =
-        |(name, number): (&str, u64)| Ok((name.to_owned(), number, volumes::path_of(runner_of(&folder), node.cluster, name, number)?));
+        |(name, number): (&str, u64)| Ok((name.to_owned(), number, folders::path_of(runner_of(&folder), node.cluster, name, number)?));
     let volumes = named.map(with_path).collect::<Result<Vec<_>, String>>()?;
     if !volumes.is_empty() {
         // Mount the device before the fork, because the child cannot see mounts that are made after the fork.
@@ -286,7 +295,7 @@ pub(crate) fn start(
     let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors, order, shared).and_then(|(child, control, link)| {
         if let Some(address) = request.order.address.filter(|_| !plan.root.is_rootless) {
             let plug = Plug { pid: child.0.unwrap_or_default(), address, doors };
-            switched = Some(wiring::plug_in(switch, &stage, &request.order, plug, host)?);
+            switched = Some(attachment::plug_in(switch, &stage, &request.order, plug, host)?);
         }
         let mut errand = Some(Errand::Build(Box::new(plan)));
         // Files are taken over only into a folder with a record. The next runner would delete any other.
@@ -305,7 +314,7 @@ pub(crate) fn start(
         means.tasks.write(&task).map_err(unrecorded)?;
         let reserved = reserve(&task);
         if let Err(why) = hand_over::take_files(&means.tasks, &task.order).and_then(|()| connect(&stage, &task, link)) {
-            end::clean(&mut task);
+            cleanup::clean(&mut task);
             return Err(why);
         }
         Ok((task.clone(), process, reserved, Building { child, control, task, means: means.clone(), errand, volumes }))
@@ -371,7 +380,7 @@ fn runner_of(task: &Path) -> &Path {
 fn places(means: &Means, task: &Path, node: &NodeInfo) -> Places {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let runner = runner_of(task);
-    let volumes = text(&volumes::folder_of(runner, node.cluster));
+    let volumes = text(&folders::folder_of(runner, node.cluster));
     Places {
         runner: text(runner),
         task: text(task),

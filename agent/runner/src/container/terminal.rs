@@ -4,12 +4,8 @@
 //! container would be killed with the program, before it has read the program's last words. So a small process beside the container
 //! copies the output to the task's log, and ends when the container has ended.
 
-use super::{
-    channel::{self, Errand},
-    helper,
-    trouble::cannot,
-};
-use crate::stage::Stage;
+use super::{channel, channel::Errand, error::cannot, helper};
+use crate::setup::context::Stage;
 use disco_os::{
     syscall,
     syscall::{Fork, wait_for},

@@ -1,19 +1,23 @@
 //! Tests of the plan that results from a declaration and an image.
 
 use super::{
-    capabilities,
     plan::{Network, Plan},
     planned_mounts::Source,
-    volumes::NO_PROJECT,
+    security::capabilities,
+    volumes::folders::NO_PROJECT,
 };
 use disco_model::{
-    container::{ContainerSpec, Image, ImageConfig, Mount, MountSource},
-    digest::Digest,
-    ids::{ClusterId, NodeId},
-    runner::NodeInfo,
-    secret::TaskSecrets,
-    service::{PortSpec, ServiceSpec},
-    task::{TaskNumber, TaskOrder},
+    base::{
+        digest::Digest,
+        ids::{ClusterId, NodeId},
+    },
+    projects::secret::TaskSecrets,
+    services::{
+        container::{ContainerSpec, Image, ImageConfig, Mount, MountSource},
+        runner::NodeInfo,
+        service::{PortSpec, ServiceSpec},
+        task::{TaskNumber, TaskOrder},
+    },
 };
 
 fn words(text: &str) -> Vec<String> {

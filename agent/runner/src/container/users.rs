@@ -1,6 +1,6 @@
 //! Finds the user of a container in the image's own /etc/passwd and /etc/group. The rules are Docker's.
 
-use super::{plan::Process, trouble::cannot};
+use super::{error::cannot, plan::Process};
 use disco_os::plain_file;
 use std::{io::ErrorKind, path::Path};
 

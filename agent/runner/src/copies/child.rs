@@ -11,19 +11,21 @@ use super::{
     node_folder::NodeFolder,
 };
 use crate::{
-    copying::{PAUSE, RESUME, YES, enter_group},
-    storage::{COPY_LOCK, beside, look, sized},
+    copies::process::{PAUSE, RESUME, YES, enter_group},
+    storage::{COPY_LOCK, beside, look, loop_volume},
 };
 use disco_copies::{Options, Place, Secret, Share};
 use disco_model::{
-    copies::{CopyFacts, CopyOutcome, CopyRecord},
-    copy_progress::CopyStage,
-    limits::{COPY_SPOOL_BYTES_MAX, COPY_UNASKED_BYTES_MAX},
-    runner::VolumeData,
+    base::limits::{COPY_SPOOL_BYTES_MAX, COPY_UNASKED_BYTES_MAX},
+    services::runner::VolumeData,
+    volumes::{
+        copies::{CopyFacts, CopyOutcome, CopyRecord},
+        copy_progress::CopyStage,
+    },
 };
 use disco_os::{
     frame::blocking::{receive, send},
-    room, syscall,
+    free_space, syscall,
 };
 use std::{
     ffi::OsString,
@@ -90,12 +92,12 @@ fn carry_out(
         (Some(_), Some(_)) => return Err("a copy never replaces a folder of the node: restore it with `--as NAME`".into()),
         (Some(snapshot), None) => return fill(order, snapshot, path, files, &secret),
         (None, Some(folder)) => folder.enter()?,
-        (None, None) => (sized::enter(path, None).map_err(|error| error.to_string())?, Vec::new()),
+        (None, None) => (loop_volume::enter(path, None).map_err(|error| error.to_string())?, Vec::new()),
     };
     if !path.exists() {
         return Err(format!("its folder is gone, or no task has used it yet: there is no {}", path.display()));
     }
-    let room = File::open(around).and_then(room::left).map_err(|error| format!("cannot look at the disk: {error}"))?;
+    let room = File::open(around).and_then(free_space::left).map_err(|error| format!("cannot look at the disk: {error}"))?;
     if (order.is_planned || order.is_move) && order.parent.is_none() {
         check_size(order, path, files)?;
     }
@@ -165,7 +167,7 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), 
 /// If a new repository must be refused, returns the reason, and whether the cause is a lack of space. `room`: the keeper's free space in
 /// bytes.
 fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Option<(String, bool)> {
-    let [has, free] = [data.bytes, room].map(disco_model::units::size);
+    let [has, free] = [data.bytes, room].map(disco_model::base::units::size);
     if data.bytes > room / 2 {
         return Some((format!("it has {has}, more than half of the {free} that the other node has for copies (`disco node df`)"), true));
     }

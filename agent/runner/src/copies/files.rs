@@ -1,12 +1,12 @@
 //! How the copying process reaches a repository: it sends each request over a socket, and the leader passes it on to the keeper.
 
 use super::message::{FileAnswer, FileAsk, FromChild, PIECE_BYTES, PROGRESS_EVERY};
-use crate::{copying::memory_bytes_max, storage::is_awaited};
+use crate::{copies::process::memory_bytes_max, storage::is_awaited};
 use disco_copies::{Error, GET_BYTES_MAX, Place};
 use disco_model::{
-    causes::with_causes,
-    copy_progress::{CopyProgress, CopyStage},
-    runner::VolumeData,
+    base::error_chain::with_causes,
+    services::runner::VolumeData,
+    volumes::copy_progress::{CopyProgress, CopyStage},
 };
 use disco_os::frame::blocking::{receive, send};
 use std::{

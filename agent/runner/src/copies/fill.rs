@@ -7,14 +7,16 @@ use super::{
     files::{FOLDER, Files},
     message::ChildOrder,
 };
-use crate::storage::{LOST, beside, prepare_unfinished, sized};
+use crate::storage::{LOST, beside, loop_volume, prepare_unfinished};
 use disco_copies::{Error, Place, Secret, Unfinished, is_name};
 use disco_model::{
-    copies::{CopyOutcome, LATEST},
-    copy_progress::CopyStage,
-    units,
+    base::units,
+    volumes::{
+        copies::{CopyOutcome, LATEST},
+        copy_progress::CopyStage,
+    },
 };
-use disco_os::{folder, process::sync_folder_of, room};
+use disco_os::{folder, free_space, process::sync_folder_of};
 use std::{
     fs::{self, DirBuilder, File},
     io::{self, BufRead, BufReader, ErrorKind, Write},
@@ -29,15 +31,15 @@ const LOST_NAMES_MAX: usize = 8;
 pub(super) fn fill(order: &ChildOrder, snapshot: &str, path: &Path, files: &mut Files, secret: &Secret) -> Result<CopyOutcome, String> {
     let lost = (order.may_lack_files && !order.is_standby).then(|| beside(path, LOST));
     // If the volume has its file system already, the work is done in there.
-    let size = order.size.filter(|_| !sized::needs_mount(path));
-    let path = &sized::enter(path, None).map_err(|error| error.to_string())?;
+    let size = order.size.filter(|_| !loop_volume::needs_mount(path));
+    let path = &loop_volume::enter(path, None).map_err(|error| error.to_string())?;
     let work = Work { folder: beside(path, "new"), size, lost: lost.as_deref(), is_move: order.is_move };
     match (path.exists(), order.is_standby) {
         (true, true) => return Err("the standby has become a volume, which no copy may change".into()),
         // The leader repeats its order if it did not get the answer.
         (true, false) => {}
         (false, is_standby) => {
-            work.catch_up(files, secret, snapshot).map_err(|why| sized::with_size(why, order.size))?;
+            work.catch_up(files, secret, snapshot).map_err(|why| loop_volume::with_size(why, order.size))?;
             if is_standby {
                 return Ok(CopyOutcome::Ready);
             }
@@ -73,18 +75,18 @@ impl Work<'_> {
     }
 
     /// Gives the unfinished volume its size, and mounts it if it has one.
-    fn open(&self) -> io::Result<Option<sized::Mounted>> {
+    fn open(&self) -> io::Result<Option<loop_volume::Mounted>> {
         DirBuilder::new().recursive(true).mode(0o700).create(self.notes())?;
         prepare_unfinished(&self.volume(), self.size)?;
-        self.size.map(|_| sized::mount(&self.volume())).transpose()
+        self.size.map(|_| loop_volume::mount(&self.volume())).transpose()
     }
 
     fn catch_up(&self, files: &mut Files, secret: &Secret, snapshot: &str) -> Result<(), String> {
         // The earlier data may be too large for a new size, or its file system may be damaged. It can be fetched again.
         let mounted = self.open().or_else(|_| self.delete().and_then(|()| self.open())).map_err(cannot)?;
-        let (data, notes) = (mounted.as_ref().map_or_else(|| self.volume(), sized::Mounted::data), self.notes());
-        let on_node = File::open(&self.folder).and_then(room::left).map_err(cannot)?;
-        let (_, inside) = room::size(data.parent().unwrap_or(&data)).map_err(cannot)?;
+        let (data, notes) = (mounted.as_ref().map_or_else(|| self.volume(), loop_volume::Mounted::data), self.notes());
+        let on_node = File::open(&self.folder).and_then(free_space::left).map_err(cannot)?;
+        let (_, inside) = free_space::size(data.parent().unwrap_or(&data)).map_err(cannot)?;
         let unfinished = Unfinished { data: &data, notes: &notes, room: on_node.min(inside) };
         let list = self.lost.map(File::create).transpose().map_err(cannot)?;
         // A move must go through all files, to count those without an owner.

@@ -1,9 +1,11 @@
 //! The messages between the process that copies a volume and the node that keeps the files of its repository.
 
 use disco_model::{
-    copies::{CopyOrder, CopyOutcome},
-    copy_progress::CopyProgress,
-    secret::SecretValue,
+    projects::secret::SecretValue,
+    volumes::{
+        copies::{CopyOrder, CopyOutcome},
+        copy_progress::CopyProgress,
+    },
 };
 use minicbor::{Decode, Encode};
 use std::time::Duration;

@@ -9,3 +9,4 @@ pub mod files;
 mod fill;
 pub mod message;
 mod node_folder;
+pub mod process;

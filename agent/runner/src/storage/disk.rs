@@ -1,4 +1,4 @@
-//! A volume on a disk of the provider (`model::disk`): finds the disk's device, and makes its file system.
+//! A volume on a disk of the provider (`model::volumes::disk`): finds the disk's device, and makes its file system.
 //!
 //! The volume's path is a symbolic link, so no folder can be created there. The link's target is not a file, but a note that records the
 //! leader's newest order. Each process mounts the disk for itself, as with a `size`, and only while the note says that the disk is open.
@@ -9,7 +9,7 @@ use super::{
     paths::{COPY_LOCK, SIZE_LOCK, SPARE, beside, try_lock},
     tool::{self, INPUT},
 };
-use disco_model::disk::DiskOrder;
+use disco_model::volumes::disk::DiskOrder;
 use disco_os::process::sync_folder_of;
 use std::{
     fs::{self, DirBuilder, File},

@@ -7,16 +7,17 @@
 
 pub mod device;
 pub mod disk;
+pub(super) mod disk_report;
 mod file_system;
-mod look;
+mod inspection;
+pub mod loop_volume;
 pub mod paths;
 mod resize;
-pub mod sized;
 mod tool;
 mod xfs;
 
-pub(crate) use look::check_present;
-pub use look::look;
+pub(crate) use inspection::check_present;
+pub use inspection::look;
 pub(crate) use paths::COPY_LOCK;
 pub use paths::{LOST, beside, delete};
 pub use resize::prepare;

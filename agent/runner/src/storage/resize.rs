@@ -6,14 +6,15 @@
 
 use super::{
     file_system,
-    look::count,
+    inspection::count,
+    loop_volume,
     paths::{COPY_LOCK, GROWS, SIZE_LOCK, SPARE, beside, remove, try_lock},
-    sized,
-    tool::{self, INPUT},
+    tool,
+    tool::INPUT,
 };
 use crate::record;
-use disco_model::units;
-use disco_os::{helpers, process::sync_folder_of, room};
+use disco_model::base::units;
+use disco_os::{free_space, helpers, process::sync_folder_of};
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use std::{
     fs::{self, DirBuilder, File},
@@ -84,7 +85,7 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
         return Ok(Attempt::Done);
     }
     if size.is_some() {
-        sized::need_root()?;
+        loop_volume::need_root()?;
     }
     let around = path.parent().unwrap_or(path);
     DirBuilder::new().recursive(true).mode(0o700).create(around)?;
@@ -97,7 +98,7 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
     let grows = beside(path, GROWS).exists();
     if present == size && !grows {
         // Check the file system, as a machine does at boot. This is quick, unless the kernel has recorded an error.
-        if let Some(file) = size.map(|_| sized::try_lock(path)).transpose()?.flatten() {
+        if let Some(file) = size.map(|_| loop_volume::try_lock(path)).transpose()?.flatten() {
             check(&file, path, "-p")?;
         }
         return Ok(Attempt::Done);
@@ -120,7 +121,7 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
         return Ok(Attempt::InUse("a copy".into()));
     }
     if let Some(present) = present {
-        let Some(file) = sized::try_lock(path)? else { return Ok(Attempt::InUse("a process that has it mounted".into())) };
+        let Some(file) = loop_volume::try_lock(path)? else { return Ok(Attempt::InUse("a process that has it mounted".into())) };
         let larger = size.filter(|size| (present..=present.saturating_mul(GROWTH_MAX)).contains(size));
         if larger.is_some() || grows {
             grow(&file, path, larger.unwrap_or(present))?;
@@ -130,7 +131,7 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
         }
     }
     match size {
-        Some(bytes) if !path.exists() => sized::create(path, bytes)?,
+        Some(bytes) if !path.exists() => loop_volume::create(path, bytes)?,
         _ => {
             let written = rewrite(path, size);
             remove(&beside(path, SPARE))?;
@@ -152,7 +153,7 @@ fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
     File::create(beside(path, GROWS))?;
     sync_folder_of(path)?;
     file.set_len(bytes)?;
-    sized::fill_file(file, path)?;
+    loop_volume::fill_file(file, path)?;
     // resize2fs truncates the file if ext4 cannot use a small remainder at its end. Restore the length, because it records the volume's
     // size.
     file.set_len(bytes)?;
@@ -166,19 +167,19 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
     if !data.exists {
         // No task has filled the volume yet.
         fs::remove_file(path)?;
-        return size.map_or(Ok(()), |bytes| sized::create(path, bytes));
+        return size.map_or(Ok(()), |bytes| loop_volume::create(path, bytes));
     }
     let too_small = || io::Error::other(format!("its data ({}) does not fit: choose a larger `size`", units::size(data.bytes)));
     if size.is_some_and(|size| data.bytes > size) {
         return Err(too_small());
     }
-    if data.bytes > room::left(File::open(path)?)? {
+    if data.bytes > free_space::left(File::open(path)?)? {
         return Err(io::Error::other(format!("the change needs {} of free disk on its node", units::size(data.bytes))));
     }
-    let old = path.is_file().then(|| sized::mount(path)).transpose()?;
-    let new = size.map(|bytes| sized::format(&spare, bytes).and_then(|()| sized::mount(&spare))).transpose()?;
-    let from = File::open(old.as_ref().map_or_else(|| path.to_owned(), sized::Mounted::data))?;
-    let to = new.as_ref().map_or_else(|| spare.clone(), sized::Mounted::data);
+    let old = path.is_file().then(|| loop_volume::mount(path)).transpose()?;
+    let new = size.map(|bytes| loop_volume::format(&spare, bytes).and_then(|()| loop_volume::mount(&spare))).transpose()?;
+    let from = File::open(old.as_ref().map_or_else(|| path.to_owned(), loop_volume::Mounted::data))?;
+    let to = new.as_ref().map_or_else(|| spare.clone(), loop_volume::Mounted::data);
     fs::create_dir(&to)?;
     let target = File::open(&to)?;
     // Add `--preserve=xattr`, because with `--archive` alone, cp silently skips extended attributes that it cannot set.

@@ -5,7 +5,7 @@
 //! recent lines, this time is at most a fraction of a second too late. For older lines it is less accurate, because some of the older looks
 //! are deleted.
 
-use disco_model::limits;
+use disco_model::base::limits;
 use disco_os::{plain_file, process, syscall};
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},

@@ -8,7 +8,7 @@ use super::{
     KeptLog, Logs,
     file::{self, LogFile, Look},
 };
-use disco_model::{limits::TASK_LOG_LINE_BYTES_MAX, task::TaskNumber};
+use disco_model::{base::limits::TASK_LOG_LINE_BYTES_MAX, services::task::TaskNumber};
 use disco_os::{plain_file, wall_clock::wall_ms};
 use std::{
     collections::{BTreeSet, VecDeque},

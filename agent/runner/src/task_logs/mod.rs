@@ -3,12 +3,18 @@
 //! The mover (a child process of the runner) writes the logs. The daemon reads them. A task's log remains after the cluster has forgotten
 //! the task. Of the logs of forgotten tasks, the daemon keeps the newest few and deletes the others.
 
+pub(super) mod alarm;
+pub(super) mod compat;
 pub mod file;
 pub mod lines;
+pub(super) mod output;
+pub(super) mod packets;
+pub(super) mod pipe;
+pub mod writer;
 
 use disco_model::{
-    limits,
-    task::{TaskNumber, TaskOrder},
+    base::limits,
+    services::task::{TaskNumber, TaskOrder},
 };
 use disco_os::helpers;
 use smol::lock::{Semaphore, SemaphoreGuardArc};

@@ -26,23 +26,26 @@ use boa_engine::{
 use serde_json::Value;
 
 use super::{
-    console::{self, Console},
+    channel::{Event, Line},
+    console,
+    console::Console,
+    exception::describe,
     fetch,
+    job_queue::Lane,
     jobs::Jobs,
-    lane::Lane,
-    line::{Event, Line},
     run,
-    trouble::describe,
 };
 use crate::{
     frame::{Home, Mode, ToHost},
     spec,
 };
 use disco_model::{
-    duration::duration_ms,
+    base::{
+        duration::duration_ms,
+        limits::{EVERY_MS_MIN, FETCHES_MAX, NODES_MAX, REGISTRATIONS_MAX, SCRIPT_REQUESTS_MAX, SCRIPT_VALUE_DEPTH_MAX, TASKS_MAX},
+    },
     event,
-    limits::{EVERY_MS_MIN, FETCHES_MAX, NODES_MAX, REGISTRATIONS_MAX, SCRIPT_REQUESTS_MAX, SCRIPT_VALUE_DEPTH_MAX, TASKS_MAX},
-    rights::Permission,
+    projects::permissions::Permission,
 };
 
 /// The state that all native functions share. There is one per process, and it is stored in Boa's context, where each function looks it up.

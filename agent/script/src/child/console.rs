@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use disco_model::limits::{SCRIPT_CONSOLE_BYTES_MAX, SCRIPT_CONSOLE_LINE_BYTES_MAX, SCRIPT_CONSOLE_LINES_PER_SECOND_MAX};
+use disco_model::base::limits::{SCRIPT_CONSOLE_BYTES_MAX, SCRIPT_CONSOLE_LINE_BYTES_MAX, SCRIPT_CONSOLE_LINES_PER_SECOND_MAX};
 
 const WINDOW: Duration = Duration::from_secs(1);
 

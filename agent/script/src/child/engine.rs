@@ -20,14 +20,15 @@ use boa_engine::{
 use serde_json::Value;
 
 use super::{
-    bindings::{self, Bridge},
+    bindings,
+    bindings::Bridge,
     console,
+    exception::{EXPRESSION_NAME, PRELUDE_NAME, Trouble, describe, shortened},
     jobs::Hooks,
     loader::Loader,
-    trouble::{EXPRESSION_NAME, PRELUDE_NAME, Trouble, describe, shortened},
 };
 use crate::frame::{Arg, Mode, Modules, Target};
-use disco_model::limits::SCRIPT_PRINTED_BYTES_MAX;
+use disco_model::base::limits::SCRIPT_PRINTED_BYTES_MAX;
 
 const PRELUDE: &str = include_str!("prelude.js");
 /// A script can give these functions to the object `disco`, instead of exporting them.

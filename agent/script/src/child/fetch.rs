@@ -19,10 +19,10 @@ use ureq::{
     },
 };
 
-use super::line::THREAD_STACK_BYTES;
+use super::channel::THREAD_STACK_BYTES;
 use disco_model::{
-    limits::{FETCH_BODY_BYTES_MAX, FETCH_TIMEOUT_MS},
-    rights::{Permission, is_of_node},
+    base::limits::{FETCH_BODY_BYTES_MAX, FETCH_TIMEOUT_MS},
+    projects::permissions::{Permission, is_of_node},
 };
 
 /// A request, as `prelude.js` describes it.

@@ -27,7 +27,7 @@ use boa_engine::{
     },
 };
 
-use disco_model::limits::SCRIPT_TIMERS_MAX;
+use disco_model::base::limits::SCRIPT_TIMERS_MAX;
 
 /// How many rejected promises we keep. We report only one of them, and a script that rejects thousands of promises must not fill our
 /// memory.

@@ -17,7 +17,7 @@ use crate::{
     frame::Modules,
     modules::{CALLERS_ENV, is_built_in, read_file, resolve},
 };
-use disco_model::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX};
+use disco_model::base::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX};
 
 pub(super) struct Loader {
     source: Modules,

@@ -6,15 +6,15 @@
 //! address space and lowers its priority before it runs the first line of a script.
 
 mod bindings;
+mod channel;
 mod console;
 mod engine;
+mod exception;
 mod fetch;
+mod job_queue;
 mod jobs;
-mod lane;
-mod line;
 mod loader;
 mod run;
-mod trouble;
 
 use std::{
     io,
@@ -30,10 +30,10 @@ use boa_engine::{JsValue, object::builtins::JsPromise};
 
 use self::{
     bindings::Bridge,
+    channel::{Event, Line, THREAD_STACK_BYTES, end_all},
     engine::{Engine, Progress},
+    exception::Trouble,
     jobs::Jobs,
-    line::{Event, Line, THREAD_STACK_BYTES, end_all},
-    trouble::Trouble,
 };
 use crate::{
     frame,

@@ -21,9 +21,9 @@ use std::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::line::THREAD_STACK_BYTES;
+use super::channel::THREAD_STACK_BYTES;
 use crate::error::seconds;
-use disco_model::limits::{EXTERNAL_COMMAND_OUTPUT_BYTES_MAX, EXTERNAL_COMMAND_TIMEOUT_MS};
+use disco_model::base::limits::{EXTERNAL_COMMAND_OUTPUT_BYTES_MAX, EXTERNAL_COMMAND_TIMEOUT_MS};
 use disco_os::{
     syscall,
     syscall::{ProcessHandle, Ready, Resource, SIGKILL},

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{
     Break, ScriptHost,
-    declared::Declared,
+    declarations::Declared,
     executor::State,
     options::{HostOps, ScriptOptions},
 };
@@ -20,7 +20,7 @@ use crate::{
     error::{Place, ScriptError, seconds},
     frame::{Arg, Mode, Target},
 };
-use disco_model::script::RegistrationKind;
+use disco_model::projects::script::RegistrationKind;
 
 pub(super) const FILE: &str = "cluster.js";
 

@@ -25,7 +25,7 @@ use crate::{
     frame,
     frame::{Decoder, Modules, ToChild, ToHost},
 };
-use disco_model::limits::SCRIPT_REQUESTS_MAX;
+use disco_model::base::limits::SCRIPT_REQUESTS_MAX;
 use disco_os::{process, syscall, syscall::ChildSetup};
 
 /// How long a new executor may take to report that it is ready, and how long any executor may take to read a frame.
@@ -202,7 +202,7 @@ impl Executor {
     }
 
     async fn send(&mut self, frame: &ToChild) -> io::Result<()> {
-        self.socket.write_all(&frame::encode(frame, disco_model::limits::SCRIPT_INPUT_BYTES_MAX)?).await
+        self.socket.write_all(&frame::encode(frame, disco_model::base::limits::SCRIPT_INPUT_BYTES_MAX)?).await
     }
 
     /// The next frame; `None` when the executor is gone. Dropping this future at any time loses no bytes.

@@ -1,6 +1,6 @@
 //! What a module exports, and the mistakes that show in these names.
 
-use disco_model::spelling::nearest;
+use disco_model::base::spelling::nearest;
 
 const CONFIGURE: &str = "configure";
 /// The exports of cluster.js that Disco uses.

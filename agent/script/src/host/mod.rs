@@ -6,13 +6,13 @@
 
 mod clock;
 mod cluster;
-mod declared;
+mod declarations;
 mod executor;
 mod exports;
 mod options;
 mod provider;
 
-pub use declared::Declared;
+pub use declarations::Declared;
 pub use exports::Exports;
 pub use options::{HostOps, Limits, ScriptOptions};
 pub use provider::{ProviderModule, ProviderScript};

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf, pin::Pin, time::Duration};
 use serde_json::Value;
 
 use crate::frame::{Home, Modules};
-use disco_model::limits::{
+use disco_model::base::limits::{
     EXTERNAL_COMMANDS_MAX, SCRIPT_BUSY_MS_MAX, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX, SCRIPT_IDLE_MS, SCRIPT_INIT_MS_MAX,
     SCRIPT_MEMORY_BYTES_MAX, SCRIPT_TIME_MS_MAX,
 };
@@ -55,7 +55,7 @@ impl ScriptOptions {
     }
 }
 
-/// The limits of a script; the defaults are in `agent/model/src/limits.rs`.
+/// The limits of a script; the defaults are in `agent/model/src/base/limits.rs`.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// How much memory the script may use, in addition to what the executor (the process that runs it) needs without a script.

@@ -1,7 +1,7 @@
 //! Reads the field `after` of a service's spec: the services that this service waits for before it starts.
 
 use super::fields::{Fields, cut, one_of, shown};
-use disco_model::{health::Milestone, service::ServiceSpec};
+use disco_model::services::{health::Milestone, service::ServiceSpec};
 use serde_json::Value;
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {

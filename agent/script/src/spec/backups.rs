@@ -7,8 +7,8 @@ use super::{
     resources::size,
 };
 use disco_model::{
-    backup::{Backup, Backups, BackupsError, Bucket, NIGHTLY},
-    service::is_name,
+    services::service::is_name,
+    volumes::backup_options::{Backup, Backups, BackupsError, Bucket, NIGHTLY},
 };
 
 /// The defaults of `region` and `key`.
@@ -38,7 +38,7 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
         backups.disks.extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
     }
     backups.volumes.retain(|name, backup| name.starts_with('/') || *backup != NIGHTLY);
-    backups.check(disco_model::limits::VOLUMES_MAX)?;
+    backups.check(disco_model::base::limits::VOLUMES_MAX)?;
     if declared["backups"]["to"] == OWN {
         backups.bucket = Some(Bucket::default());
     }

@@ -6,8 +6,8 @@ use super::{
     resources::size,
 };
 use disco_model::{
-    builds::BuildOptions,
-    image::{full_name, owner},
+    projects::builds::BuildOptions,
+    services::image::{full_name, owner},
 };
 use serde_json::Value;
 

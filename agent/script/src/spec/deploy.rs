@@ -6,14 +6,18 @@ use super::{
     secrets::content,
 };
 use disco_model::{
-    builds::BUILDER,
-    container::Content,
-    deploy::{APPLY_PREFIX, LOGIN_VARIABLE, SERVICE_PREFIX, Source, WEBHOOK_VARIABLE, service_of},
-    limits::NAME_BYTES_MAX,
-    project::Project,
-    public::{Public, PublicName},
-    rights::{Permission, Rights},
-    service::{PortSpec, ServiceSpec, is_new_name},
+    base::limits::NAME_BYTES_MAX,
+    network::public::{Public, PublicName},
+    projects::{
+        builds::BUILDER,
+        deploy::{APPLY_PREFIX, LOGIN_VARIABLE, SERVICE_PREFIX, Source, WEBHOOK_VARIABLE, service_of},
+        permissions::{Permission, Rights},
+        project::Project,
+    },
+    services::{
+        container::Content,
+        service::{PortSpec, ServiceSpec, is_new_name},
+    },
 };
 use serde_json::{Value, json};
 

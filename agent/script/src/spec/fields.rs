@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use disco_model::{duration::duration_ms, spelling::nearest};
+use disco_model::base::{duration::duration_ms, spelling::nearest};
 use serde_json::{Map, Value};
 
 /// Ten years. A longer duration is assumed to be a mistake.

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 
 use super::fields::{Fields, cut, duration, integer, shown, text, texts};
 use disco_model::{
-    health::{Check, Health, HttpCheck},
-    limits::COMMAND_ARGUMENTS_MAX,
-    service::ServiceSpec,
+    base::limits::COMMAND_ARGUMENTS_MAX,
+    services::{
+        health::{Check, Health, HttpCheck},
+        service::ServiceSpec,
+    },
 };
 
 const REPLACED: &[(&str, &str)] = &[("script", "use `health.command`, or check in every() and call the service's restart()")];

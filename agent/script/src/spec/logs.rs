@@ -12,7 +12,7 @@ use super::{
     fields::{Fields, boolean, cut, one_of, shown, text},
     secrets::{content, words},
 };
-use disco_model::{
+use disco_model::services::{
     container::Content,
     log_drain::{FACILITIES, LogDrain, Receiver, TAG_BYTES_MAX, is_tag},
     service::ServiceSpec,

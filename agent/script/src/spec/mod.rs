@@ -5,29 +5,22 @@
 //! the script checks each spec as soon as the script declares it, so that an error can point to the line in the script. The parent process
 //! then checks the spec again. Each part of a spec has its own file.
 
-pub(crate) mod address_ranges;
 mod after;
 pub(crate) mod backups;
 pub(crate) mod build;
 pub(crate) mod builds;
-mod container;
+pub(crate) mod container;
 pub(crate) mod deploy;
 mod fields;
 mod health;
-mod links;
 mod logs;
 pub(crate) mod network;
-mod nfs;
 mod placement;
-mod ports;
 mod process;
-mod public;
 mod resources;
 mod restart;
-mod route_options;
 mod schedule;
 mod secrets;
-mod surroundings;
 mod update;
 mod zone;
 
@@ -35,10 +28,11 @@ use serde_json::Value;
 
 use self::fields::{Fields, cut};
 use disco_model::{
-    codec,
-    limits::{KEY_BYTES_MAX, NAME_BYTES_MAX, SERVICE_SPEC_BYTES_MAX, VALUE_BYTES_MAX},
-    service,
-    service::ServiceSpec,
+    base::{
+        codec,
+        limits::{KEY_BYTES_MAX, NAME_BYTES_MAX, SERVICE_SPEC_BYTES_MAX, VALUE_BYTES_MAX},
+    },
+    services::{service, service::ServiceSpec},
 };
 
 /// The fields that every service may have. `container::KNOWN` lists the additional fields of services with an image.
@@ -111,7 +105,7 @@ pub(crate) fn check_value(key: &str, value: &str) -> Result<(), String> {
 fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
     let mut spec = ServiceSpec::default();
     process::read(fields, &mut spec)?;
-    ports::read(fields, &mut spec)?;
+    network::ports::read(fields, &mut spec)?;
     resources::read(fields, &mut spec)?;
     placement::read(fields, &mut spec)?;
     restart::read(fields, &mut spec)?;
@@ -120,8 +114,8 @@ fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
     update::read(fields, &mut spec)?;
     after::read(fields, &mut spec)?;
     logs::read(fields, &mut spec)?;
-    links::read(fields, &mut spec)?;
-    public::read(name, fields, &mut spec)?;
+    network::links::read(fields, &mut spec)?;
+    network::public::read(name, fields, &mut spec)?;
     container::read(name, fields, &mut spec)?;
     spec.sleep_ms = fields.read("sleep", fields::duration)?;
     spec.check_sleep()?;
@@ -139,7 +133,7 @@ fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::service::{PortSpec, Replicas, Restart, RestartPolicy, Update};
+    use disco_model::services::service::{PortSpec, Replicas, Restart, RestartPolicy, Update};
     use serde_json::json;
     use std::collections::BTreeMap;
 

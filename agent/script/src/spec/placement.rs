@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::fields::{Fields, boolean, duration, integer, map, one_of, shown, texts};
 use disco_model::{
-    limits::{LABELS_MAX, TASKS_MAX},
-    load::ReplicaRange,
-    service::{Replicas, ServiceSpec},
+    base::limits::{LABELS_MAX, TASKS_MAX},
+    machines::load::ReplicaRange,
+    services::service::{Replicas, ServiceSpec},
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {

@@ -9,9 +9,11 @@ use super::{
     secrets::{contents, words},
 };
 use disco_model::{
-    container::Content,
-    limits::COMMAND_ARGUMENTS_MAX,
-    service::{STOP_SIGNALS, ServiceSpec},
+    base::limits::COMMAND_ARGUMENTS_MAX,
+    services::{
+        container::Content,
+        service::{STOP_SIGNALS, ServiceSpec},
+    },
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::fields::{Fields, shown};
-use disco_model::service::{Reserve, ServiceSpec};
+use disco_model::services::service::{Reserve, ServiceSpec};
 
 const CPUS_MAX: f64 = 1024.0;
 
@@ -19,7 +19,8 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
 /// Reads a size, and returns it in bytes.
 pub(super) fn size(at: &str, value: &Value) -> Result<u64, String> {
     // Above 2^53 a JavaScript number is no longer exact.
-    let bytes = value.as_f64().or_else(|| disco_model::units::parse_size(value.as_str()?)).filter(|bytes| (1.0..9e15).contains(bytes));
+    let bytes =
+        value.as_f64().or_else(|| disco_model::base::units::parse_size(value.as_str()?)).filter(|bytes| (1.0..9e15).contains(bytes));
     bytes
         .map(|bytes| bytes.round() as u64)
         .ok_or_else(|| format!("`{at}` must be a size like \"64MiB\" or a number of bytes, not {}", shown(value)))

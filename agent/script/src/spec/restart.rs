@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::fields::{Fields, duration, integer, one_of, texts};
-use disco_model::service::{Restart, RestartPolicy, ServiceSpec};
+use disco_model::services::service::{Restart, RestartPolicy, ServiceSpec};
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     if let Some(word @ Value::String(_)) = fields.get("restart") {

@@ -4,7 +4,7 @@ use super::{
     fields::{Fields, boolean, cut, text},
     zone,
 };
-use disco_model::{
+use disco_model::services::{
     schedule::Schedule,
     service::{Replicas, RestartPolicy, ServiceSpec},
 };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::fields::{Fields, cut, shown, text};
-use disco_model::{container::Content, secret::is_secret_name};
+use disco_model::{projects::secret::is_secret_name, services::container::Content};
 
 pub(super) fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
     let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object of strings, not {}", shown(value))) };
@@ -29,7 +29,7 @@ pub(super) fn content(at: &str, value: &Value) -> Result<Content, String> {
 #[cfg(test)]
 mod tests {
     use crate::spec::parse;
-    use disco_model::container::Content;
+    use disco_model::services::container::Content;
     use serde_json::{Value, json};
 
     #[test]

@@ -2,9 +2,11 @@
 
 use super::fields::{Fields, boolean, duration, integer, one_of, texts};
 use disco_model::{
-    health::Check,
-    limits::{COMMAND_ARGUMENTS_MAX, TASKS_MAX},
-    service::{ServiceSpec, Update},
+    base::limits::{COMMAND_ARGUMENTS_MAX, TASKS_MAX},
+    services::{
+        health::Check,
+        service::{ServiceSpec, Update},
+    },
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {

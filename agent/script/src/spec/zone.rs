@@ -5,8 +5,8 @@
 
 use super::fields::cut;
 use disco_model::{
-    schedule::{ClockChange, DeclaredZone},
-    spelling::nearest,
+    base::spelling::nearest,
+    services::schedule::{ClockChange, DeclaredZone},
 };
 use jiff::{
     Timestamp,
@@ -77,7 +77,7 @@ fn changes(zone: &TimeZone) -> Vec<ClockChange> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::schedule::Schedule;
+    use disco_model::services::schedule::Schedule;
     use std::{
         collections::BTreeSet,
         env,

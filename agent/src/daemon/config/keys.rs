@@ -1,8 +1,8 @@
 //! The table of all configuration keys. Each key's flag, environment variable and help line are derived from this table. Error messages
 //! also take the allowed values from it.
 
-use super::super::telemetry::FILTER_ALLOWED;
-use disco_model::{duration::TIME_HELP, roff::ManualPage};
+use crate::daemon::process::telemetry::FILTER_ALLOWED;
+use disco_model::{base::duration::TIME_HELP, roff::ManualPage};
 use std::fmt::Write;
 
 pub(super) struct Key {

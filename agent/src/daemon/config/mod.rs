@@ -13,14 +13,14 @@ pub use error::ConfigError;
 pub use keys::help;
 pub(crate) use keys::manual;
 
-use super::telemetry::Filter;
+use super::process::telemetry::Filter;
 use disco_model::{
-    ids::ClusterId,
-    limits,
-    node::{OnStop, PORT},
-    node_image,
-    share::Share,
-    spelling::nearest,
+    base::{ids::ClusterId, limits, spelling::nearest},
+    cluster::{
+        node::{OnStop, PORT},
+        share::Share,
+    },
+    machines::node_image,
 };
 use disco_os::syscall;
 use error::Origin;
@@ -57,7 +57,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// The absolute path of the configuration file.
     pub file: Option<PathBuf>,
-    /// Continue in the background; see `detach.rs`.
+    /// Continue in the background; see `process/detach.rs`.
     pub detach: bool,
     pub await_record: bool,
     /// The node's display name. `None`: use the machine's host name.
@@ -73,7 +73,7 @@ pub struct Config {
     pub originate: bool,
     /// If the node has seeds: how long it looks for an existing cluster before it creates a new one.
     pub originate_after_ms: u64,
-    /// For a prebuilt machine image: the absolute path of the folder that holds the CA and the join token (see `image.rs`).
+    /// For a prebuilt machine image: the absolute path of the folder that holds the CA and the join token (see `startup/image.rs`).
     pub image: Option<PathBuf>,
     pub labels: BTreeMap<String, String>,
     pub cluster_name: Option<String>,

@@ -2,11 +2,8 @@
 
 use crate::drivers::compat::config::old_duration_ms;
 use disco_model::{
-    duration::duration_ms,
-    ids::ClusterId,
-    limits, node,
-    seeds::{self, is_host_and_port},
-    units,
+    base::{duration::duration_ms, ids::ClusterId, limits, units},
+    cluster::{node, seeds, seeds::is_host_and_port},
 };
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 

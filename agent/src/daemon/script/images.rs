@@ -10,16 +10,14 @@ use crate::drivers::{
     inbox::ReplicaHandle,
 };
 use disco_model::{
-    backup::Backups,
-    builds::BUILDER,
-    container::{Image, ImageConfig, ImageVolumes},
-    digest::Digest,
-    image::{full_name, owner},
-    image_volumes,
-    local_files::FileList,
-    project::Project,
-    script::KnownImages,
-    service::{PortScope, PortSpec, ServiceSpec},
+    base::digest::Digest,
+    projects::{builds::BUILDER, project::Project, script::KnownImages},
+    services::{
+        container::{Image, ImageConfig, ImageVolumes},
+        image::{full_name, owner},
+        service::{PortScope, PortSpec, ServiceSpec},
+    },
+    volumes::{backup_options::Backups, image_volumes, local_files::FileList},
 };
 use std::collections::BTreeMap;
 

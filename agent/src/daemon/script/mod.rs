@@ -6,7 +6,7 @@
 //! When a lane starts a call, the idle executors of all other lanes exit. As a result, only one executor exists unless calls overlap. The
 //! replica decides when calls may overlap.
 //!
-//! The main loop (`pump.rs`) sends calls and does not wait for their results. If this node stops leading or the project's modules change,
+//! The main loop (`main_loop.rs`) sends calls and does not wait for their results. If this node stops leading or the project's modules change,
 //! we cancel the running call and kill its executor, because the replica no longer needs the result.
 
 mod images;
@@ -15,12 +15,14 @@ mod ops;
 use crate::drivers::{images::Images, inbox::ReplicaHandle};
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    ids::{ClusterId, NodeId},
+    base::ids::{ClusterId, NodeId},
     io::Input,
-    local_files::FileList,
-    project::Project,
-    rights::{Permission, Rights},
-    script::{Declaration, Hook, ScriptCall, ScriptReport},
+    projects::{
+        permissions::{Permission, Rights},
+        project::Project,
+        script::{Declaration, Hook, ScriptCall, ScriptReport},
+    },
+    volumes::local_files::FileList,
 };
 use disco_os::helpers;
 use disco_provider::aws::{AwsConfig, AwsProvider};

@@ -7,23 +7,25 @@ use super::{
     is_confined, is_plan,
 };
 use crate::{
-    daemon::telemetry,
+    daemon::process::telemetry,
     drivers::{
-        api::{Api, tasks::watching},
+        api::{Api, tasks::script_queries},
         images::Images,
         inbox::ReplicaHandle,
     },
 };
 use disco_model::{
+    base::ids::{NodeId, RequestId},
+    cluster::node::NodeState,
     command::{Command, ProjectChange},
-    ids::{NodeId, RequestId},
-    local_files::FileList,
-    node::NodeState,
-    project::Project,
+    projects::{
+        permissions::{Permission, Rights, SCALES},
+        project::Project,
+        script::{Hook, KnownImages, ScriptCall},
+        secret::SecretName,
+    },
     query::{Answer, Op, Principal, Query, Request, StatusView, View},
-    rights::{Permission, Rights, SCALES},
-    script::{Hook, KnownImages, ScriptCall},
-    secret::SecretName,
+    volumes::local_files::FileList,
 };
 use disco_script::{HostOps, read_service};
 use proto::wire::{json, to_proto};
@@ -119,8 +121,8 @@ impl ScriptFunctions {
             "cluster.usage" | "service.logs" if self.in_configure => {
                 Err(format!("{function}() does not work in configure(), which must declare the same each time: call it in every()"))
             }
-            "cluster.usage" => watching::usage(&self.api, &self.project).await,
-            "service.logs" => watching::logs(&self.api, self.principal(), &self.project, args).await,
+            "cluster.usage" => script_queries::usage(&self.api, &self.project).await,
+            "service.logs" => script_queries::logs(&self.api, self.principal(), &self.project, args).await,
             "service.status" => {
                 let (services, name) = (self.services().await?, text_argument("name"));
                 services.into_iter().find(|service| service["name"] == name).ok_or_else(|| format!("there is no service `{name}`"))

@@ -2,7 +2,7 @@
 
 use super::http::Http;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use disco_model::certificate::CertificateAuthority;
+use disco_model::network::certificate::CertificateAuthority;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use x509_parser::extensions::ParsedExtension;
 

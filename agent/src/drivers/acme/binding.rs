@@ -3,7 +3,7 @@
 
 use super::{http::Http, jwk};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use disco_model::{certificate::BINDING, secret::SecretValue};
+use disco_model::{network::certificate::BINDING, projects::secret::SecretValue};
 use instant_acme::{Error, Problem};
 use ring::{
     hmac,

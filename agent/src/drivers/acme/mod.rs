@@ -1,5 +1,5 @@
 //! Gets certificates from certificate authorities with the ACME protocol (RFC 8555). Also reads certificates that users supply themselves
-//! (`own.rs`). Getting a certificate takes several steps, and `logic/plan/certificates.rs` decides which step comes next.
+//! (`user_certificate.rs`). Getting a certificate takes several steps, and `logic/plan/network/certificates.rs` decides which step comes next.
 //!
 //! Each step blocks its thread until the authority has answered. No state is kept in memory between steps. It is always safe to repeat a
 //! step, because a step first asks the authority for the order's state.
@@ -7,16 +7,16 @@
 mod advice;
 mod binding;
 mod http;
-mod own;
 mod proof;
 mod reach;
+mod user_certificate;
 
 use self::{http::Http, proof::Proof};
 use crate::drivers::dns::Evaluate;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use disco_model::{
-    certificate::{CertificateAuthority, CertificateCall, Certified},
-    secret::SecretValue,
+    network::certificate::{CertificateAuthority, CertificateCall, Certified},
+    projects::secret::SecretValue,
 };
 use futures_lite::future::block_on;
 use instant_acme::{
@@ -52,7 +52,7 @@ pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certifi
                 Session::open(authority, account, None).and_then(|session| session.go_on(name, url, key.as_ref(), proof.as_ref()));
             (name.clone(), went_on.unwrap_or_else(|failed| failed))
         }
-        CertificateCall::Read { name, source, value } => (name.clone(), own::read(name, source, value)),
+        CertificateCall::Read { name, source, value } => (name.clone(), user_certificate::read(name, source, value)),
         CertificateCall::Ask { name, authority, chain } => {
             (name.clone(), Certified::Advised { renew_from_ms: advice::renew_from_ms(authority, chain) })
         }

@@ -1,7 +1,7 @@
 //! Uses DNS records to prove to an authority that the cluster controls a name (dns-01, RFC 8555, 8.4).
 
 use crate::drivers::{dns, dns::Evaluate};
-use disco_model::dns::DnsAccess;
+use disco_model::network::dns::DnsAccess;
 use instant_acme::{AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Order};
 use std::cell::RefCell;
 

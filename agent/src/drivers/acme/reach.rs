@@ -4,7 +4,7 @@
 //! We check this ourselves before we order a certificate, because an authority allows only a few failed validations per hour. Our check
 //! also reports which address is wrong. Often the cause is a forgotten AAAA record.
 
-use disco_model::ingress::TEST_TOKEN;
+use disco_model::network::ingress::TEST_TOKEN;
 use std::{
     collections::BTreeSet,
     io::{self, Read, Write},

@@ -13,9 +13,9 @@ use super::{
 use async_channel::{Receiver, Sender};
 use bytes::Bytes;
 use disco_model::{
-    limits::ARTIFACT_FETCH_MS_MAX,
+    base::limits::ARTIFACT_FETCH_MS_MAX,
+    cluster::token::ShownToken,
     query::{Answer, Principal, Request as Ask},
-    token::ShownToken,
 };
 use disco_os::digest::Digest;
 use disco_pki::Purpose;

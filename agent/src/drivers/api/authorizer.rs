@@ -5,11 +5,11 @@
 //! administrator's certificate to itself anyway.
 
 use disco_model::{
-    admin::{AdminAccess, Issuer, PublicKey},
-    ids::NodeId,
+    base::ids::NodeId,
+    cluster::admin::{AdminAccess, Issuer, PublicKey},
     io::Access,
+    projects::permissions::{ONLY_READS, only_deploys},
     query::Principal,
-    rights::{ONLY_READS, only_deploys},
 };
 use disco_pki::{Admitted, CallerVerifier, Identity, Refusal, Subject};
 use proto::{Caller, CallerStatusHandle, wire::refusal::refuse};
@@ -223,7 +223,7 @@ fn unknown_caller(why: impl Into<String>) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::ids::ClusterId;
+    use disco_model::base::ids::ClusterId;
     use disco_pki::{Authority, Trust, new_key, public_key};
     use proto::wire::refusal::code_of;
 

@@ -4,12 +4,14 @@
 use super::{Api, programs, tasks::logs::Replies};
 use crate::drivers::copies::bucket::BucketFiles;
 use disco_model::{
-    backup::{FILE, PlainBackup},
-    copies::BucketAccess,
+    base::limits::{BACKUP_BYTES_MAX, BACKUP_PIECE_BYTES},
     io::Input,
-    limits::{BACKUP_BYTES_MAX, BACKUP_PIECE_BYTES},
+    projects::secret::{BACKUP_KEY, SecretValue},
     query::{Answer, Principal, Request},
-    secret::{BACKUP_KEY, SecretValue},
+    volumes::{
+        backup_options::{FILE, PlainBackup},
+        copies::BucketAccess,
+    },
 };
 use disco_os::helpers;
 use disco_pki::age;

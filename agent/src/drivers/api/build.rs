@@ -1,4 +1,4 @@
-//! Has a node build the archive of a push (`disco_model::builds`).
+//! Has a node build the archive of a push (`disco_model::projects::builds`).
 //!
 //! This manager passes the client's sources to `disco-build`, and its log back. A build that has begun needs no leader. The code
 //! `unavailable` tells the client that another try may succeed.
@@ -12,13 +12,15 @@ use crate::drivers::images::Login;
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::{
-    builds::{BuildOrder, GIVES, service_name},
-    codec,
-    image::owner,
-    project::Project,
+    base::codec,
+    projects::{
+        builds::{BuildOrder, GIVES, service_name},
+        permissions::{Permission, Rights},
+        project::Project,
+        secret::REGISTRY,
+    },
     query::{Answer, Principal, Query, Request, View},
-    rights::{Permission, Rights},
-    secret::REGISTRY,
+    services::image::owner,
 };
 use futures_lite::{StreamExt, stream};
 use proto::{

@@ -18,14 +18,14 @@ use crate::drivers::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    codec,
-    copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord},
-    copy_progress::CopyProgress,
-    ids::NodeId,
+    base::{codec, ids::NodeId, limits::COPY_MS_MAX},
     io::Input,
-    limits::COPY_MS_MAX,
     query::{Answer, Principal, Request},
-    runner::{VolumeAnswer, VolumeWork},
+    services::runner::{VolumeAnswer, VolumeWork},
+    volumes::{
+        copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord},
+        copy_progress::CopyProgress,
+    },
 };
 use disco_os::{folder, helpers};
 use disco_runner::copies::message::{ChildOrder, FromChild, PROGRESS_EVERY};

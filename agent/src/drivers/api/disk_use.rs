@@ -1,7 +1,7 @@
 //! What a node has on its disks: what takes the space, and whether a path has files.
 
 use super::Api;
-use disco_model::{ids::NodeId, io::Input, runner::DiskUse};
+use disco_model::{base::ids::NodeId, io::Input, services::runner::DiskUse};
 use disco_os::{disk, helpers};
 use proto::{v1, wire::refusal::refuse, with_timeout};
 use std::{

@@ -4,9 +4,9 @@
 //! attempt that was cut short.
 
 use disco_model::{
-    ids::NodeId,
-    local_files::is_image_name,
-    node_image::{CONTENTS, PROJECT},
+    base::ids::NodeId,
+    machines::node_image::{CONTENTS, PROJECT},
+    volumes::local_files::is_image_name,
 };
 use disco_os::helpers;
 use futures_lite::{StreamExt as _, stream};

@@ -10,7 +10,7 @@ use crate::drivers::{
 };
 use async_channel::Receiver;
 use bytes::Bytes;
-use disco_model::{digest::Digest, limits::ARTIFACT_FETCH_MS_MAX};
+use disco_model::base::{digest::Digest, limits::ARTIFACT_FETCH_MS_MAX};
 use futures_lite::{StreamExt, stream};
 use proto::{
     v1,

@@ -2,8 +2,7 @@
 
 use super::Api;
 use crate::drivers::docker::list::{Container, Port};
-use disco_model::docker::ContainerAddress;
-use disco_model::limits::WIRE_MESSAGE_BYTES_MAX;
+use disco_model::{base::limits::WIRE_MESSAGE_BYTES_MAX, services::docker::ContainerAddress};
 use disco_os::syscall;
 use proto::{Message, v1, wire::refusal::refuse, with_timeout};
 use std::{net::IpAddr, time::Duration};
@@ -39,7 +38,7 @@ pub(super) async fn here(api: &Api, asked: &v1::MachineRequest) -> Result<v1::Ma
     reply.filled_paths = super::disk_use::filled(api, &asked.paths).await;
     if asked.disk_use {
         reply.disk_use = super::disk_use::here(api).await?;
-        (reply.disk, reply.disk_free) = disco_os::room::size(api.programs.data_dir()).unwrap_or_default();
+        (reply.disk, reply.disk_free) = disco_os::free_space::size(api.programs.data_dir()).unwrap_or_default();
     }
     let Some((docker, after)) = api.docker.as_ref().zip(asked.containers_after.as_ref()) else { return Ok(reply) };
     let (containers, trouble) = docker.containers();

@@ -12,20 +12,20 @@ pub mod changes;
 pub mod copies;
 pub(crate) mod disk_use;
 pub(crate) mod first_apply;
+mod image_lookup;
 mod images;
+mod leader_forwarding;
 mod machine;
-mod newest;
 mod programs;
 pub(crate) mod pruning;
 mod push;
 mod services;
-mod settle;
 pub(crate) mod tasks;
 mod throttle;
 pub mod volumes;
 mod watch;
 
-pub(crate) use services::{health::NodeHealth, unformed};
+pub(crate) use services::{before_join, health::NodeHealth};
 pub(crate) use tasks::key_sockets::KeySockets;
 
 use self::{
@@ -44,7 +44,7 @@ use crate::drivers::{
     programs::ProgramStore,
     runtime::{exec::RunnerHandle, residents::Renewals},
 };
-use disco_model::{
+use disco_model::base::{
     ids::NodeId,
     limits::{ARTIFACT_FETCHES_MAX, IMAGE_FILES_SENT_MAX, TUNNELS_MAX},
 };

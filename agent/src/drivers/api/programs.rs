@@ -7,11 +7,10 @@
 use super::{Api, activity::Work};
 use crate::{VERSION, drivers::programs::ProgramStore};
 use disco_model::{
-    ids::NodeId,
+    base::{ids::NodeId, limits::PROGRAM_BYTES_MAX},
     io::Input,
-    limits::PROGRAM_BYTES_MAX,
     query::{Answer, MemberView, Principal, Query, Request as Ask, StatusView, View},
-    runner::{OldProcess, WhyOld},
+    services::runner::{OldProcess, WhyOld},
 };
 use disco_os::{digest::Digest, helpers};
 use futures_lite::future::or;

@@ -5,9 +5,9 @@ use super::{
     copies::{self, Outputs, PRUNE, Side},
 };
 use disco_model::{
-    codec,
-    copies::{CopyOutcome, PruneError, PruneOrder},
+    base::codec,
     io::Input,
+    volumes::copies::{CopyOutcome, PruneError, PruneOrder},
 };
 use disco_os::{
     helpers,

@@ -14,12 +14,11 @@ use crate::drivers::images::{ImageName, NewImage};
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::{
-    builds::BuildOrder,
-    digest::Digest,
-    ids::NodeId,
-    image::{full_name, owner},
-    node::NodeState,
+    base::{digest::Digest, ids::NodeId},
+    cluster::node::NodeState,
+    projects::builds::BuildOrder,
     query::Principal,
+    services::image::{full_name, owner},
 };
 use futures_lite::{AsyncWriteExt, FutureExt, StreamExt, future::pending, stream};
 use proto::{

@@ -12,13 +12,12 @@ use super::{
     copies::{self, Pieces},
 };
 use disco_model::{
-    codec,
-    disk::{DiskAnswer, DiskChange, DiskOrder, DiskStep},
-    ids::NodeId,
+    base::{codec, ids::NodeId},
+    cluster::node::NodeState,
     io::{Input, Provided},
-    node::NodeState,
     query::Principal,
-    runner::{VolumeAnswer, VolumeData, VolumeWork},
+    services::runner::{VolumeAnswer, VolumeData, VolumeWork},
+    volumes::disk::{DiskAnswer, DiskChange, DiskOrder, DiskStep},
 };
 use futures_lite::{StreamExt, future, stream};
 use proto::{

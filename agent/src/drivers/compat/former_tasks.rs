@@ -1,6 +1,6 @@
 //! Ends the tasks of release 69c97c8 on a machine that has got a runner as a system service.
 
-use disco_model::runner::VOLUMES;
+use disco_model::services::runner::VOLUMES;
 use disco_os::{folder, helpers};
 use disco_runner::{end_recorded, record::has_records};
 use std::{

@@ -6,7 +6,7 @@
 
 use super::keeper::Store;
 use disco_copies::{GET_BYTES_MAX, Place, is_name};
-use disco_model::copies::BucketAccess;
+use disco_model::volumes::copies::BucketAccess;
 use ring::digest::{Context, SHA256};
 use sigv4_ec2::{Client, Credentials, S3};
 use std::{
@@ -156,7 +156,7 @@ impl Place for BucketFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::{backup::Bucket, secret::SecretValue};
+    use disco_model::{projects::secret::SecretValue, volumes::backup_options::Bucket};
 
     #[test]
     fn a_node_can_neither_change_a_file_nor_leave_its_repository() {

@@ -1,11 +1,11 @@
 //! Stores backup repositories on this node, each in the folder `copies/NUMBER` of the data dir. The files are encrypted, and this node does
 //! not need the key to store them.
 
-use crate::drivers::room::Room;
+use crate::drivers::disk_space::Room;
 use async_channel::{Receiver, Sender};
 use disco_copies::{Folder, GET_BYTES_MAX, Place, is_name};
-use disco_model::codec;
-use disco_os::room;
+use disco_model::base::codec;
+use disco_os::free_space;
 use disco_runner::copies::message::{FileAnswer, FileAsk, FromChild, NAMES_MAX, PIECE_BYTES};
 use std::{
     fs::{DirBuilder, File},
@@ -65,7 +65,7 @@ impl NodeFiles {
 
     /// A tenth of the disk, but at most 10 GiB, is for this node's own images and volumes.
     fn spared(&self) -> io::Result<u64> {
-        Ok((room::size(&self.folder.0)?.0 / 10).min(10 << 30))
+        Ok((free_space::size(&self.folder.0)?.0 / 10).min(10 << 30))
     }
 }
 
@@ -94,8 +94,8 @@ impl Store for NodeFiles {
     }
 
     fn room(&self, prunes: bool) -> io::Result<u64> {
-        let left = room::left(self.open()?)?;
-        if prunes { Ok(room::size(&self.folder.0)?.1) } else { Ok(left.saturating_sub(self.spared()?)) }
+        let left = free_space::left(self.open()?)?;
+        if prunes { Ok(free_space::size(&self.folder.0)?.1) } else { Ok(left.saturating_sub(self.spared()?)) }
     }
 
     fn lock(&self, prunes: bool) -> io::Result<Option<File>> {

@@ -5,9 +5,9 @@
 
 use disco_copies::{Error, Expired, Secret};
 use disco_model::{
-    causes::with_causes,
-    copies::{CopyOutcome, Retention},
-    secret::SecretValue,
+    base::error_chain::with_causes,
+    projects::secret::SecretValue,
+    volumes::copies::{CopyOutcome, Retention},
 };
 use disco_os::{
     frame::blocking::{receive, send},

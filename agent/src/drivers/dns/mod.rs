@@ -4,7 +4,7 @@
 mod route53;
 
 use super::provider_script;
-use disco_model::dns::{DnsAccess, DnsCall, DnsProvider};
+use disco_model::network::dns::{DnsAccess, DnsCall, DnsProvider};
 use serde_json::json;
 use std::net::IpAddr;
 

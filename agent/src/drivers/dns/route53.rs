@@ -5,9 +5,8 @@
 //! This also holds if someone has replaced the cluster's own records with others.
 
 use disco_model::{
-    causes::with_causes,
-    codec,
-    dns::{DnsAccess, ROUTE53},
+    base::{codec, error_chain::with_causes},
+    network::dns::{DnsAccess, ROUTE53},
 };
 use sigv4_ec2::{Client, Credentials, Error, RecordChange, RecordSet};
 use std::{

@@ -1,6 +1,6 @@
 //! Reads Docker's answer to `GET /containers/json`. Commands, labels and mounts are skipped: they may have secrets.
 
-use disco_model::docker::{ContainerAddress, ContainerSeen, EXPOSED_PORTS_MAX, Presence};
+use disco_model::services::docker::{ContainerAddress, ContainerSeen, EXPOSED_PORTS_MAX, Presence};
 use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},

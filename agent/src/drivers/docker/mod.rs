@@ -10,10 +10,12 @@ use super::inbox::ReplicaHandle;
 use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use disco_model::{
-    docker::{DockerQuery, DockerSeen},
     io::Input,
-    link::LinkTable,
-    runner::{LinkAnswer, Request},
+    network::link::LinkTable,
+    services::{
+        docker::{DockerQuery, DockerSeen},
+        runner::{LinkAnswer, Request},
+    },
 };
 use disco_net::links::Links;
 use disco_os::{frame, helpers, resident};

@@ -12,9 +12,11 @@ mod web;
 
 use super::inbox::ReplicaHandle;
 use disco_model::{
-    drain_order::{DrainOrder, DrainOrders},
     io::Input,
-    log_drain::DrainTrouble,
+    services::{
+        drain_order::{DrainOrder, DrainOrders},
+        log_drain::DrainTrouble,
+    },
 };
 use disco_net::ingress::Ingress;
 use disco_runner::task_logs::Logs;

@@ -1,7 +1,7 @@
 //! The authorities that may certify a receiver of logs.
 
 use crate::drivers::images::INSTALLED_ROOTS;
-use disco_model::log_drain::LogDrain;
+use disco_model::services::log_drain::LogDrain;
 use std::fs;
 use ureq::tls::{Certificate, PemItem, parse_pem};
 

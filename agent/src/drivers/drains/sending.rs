@@ -6,7 +6,7 @@ use super::{
     syslog::Syslog,
     web::{Posted, Web},
 };
-use disco_model::{
+use disco_model::services::{
     drain_order::DrainOrder,
     log_drain::{DrainTrouble, Receiver},
     task::TaskNumber,

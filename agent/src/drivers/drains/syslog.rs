@@ -2,9 +2,11 @@
 
 use super::roots;
 use disco_model::{
-    log_drain::{FACILITIES, LogDrain, Receiver, TAG_BYTES_MAX},
-    task::TaskNumber,
-    units::rfc3339,
+    base::units::rfc3339,
+    services::{
+        log_drain::{FACILITIES, LogDrain, Receiver, TAG_BYTES_MAX},
+        task::TaskNumber,
+    },
 };
 use disco_runner::task_logs::lines::Line;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, pki_types::ServerName};

@@ -1,7 +1,7 @@
 //! Posts lines as JSON.
 
 use super::roots;
-use disco_model::{drain_order::DrainOrder, notice::shown, units::rfc3339};
+use disco_model::{base::units::rfc3339, cluster::notice::shown, services::drain_order::DrainOrder};
 use disco_runner::task_logs::lines::Line;
 use serde_json::json;
 use std::{collections::BTreeMap, io, time::Duration};

@@ -9,7 +9,7 @@ use super::{
     name::ImageName,
     record::ImageRecord,
 };
-use disco_model::{
+use disco_model::base::{
     digest::Digest,
     limits::{IMAGE_ARCHIVE_FILES_MAX, IMAGE_MANIFEST_BYTES_MAX},
 };

@@ -11,16 +11,15 @@ use super::{
     manifest::Blob,
     record::{Document, ImageRecord, PARTS_MAX},
 };
-use disco_model::{
+use disco_model::base::{
     codec,
     digest::Digest,
     limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, IMAGE_MANIFEST_BYTES_MAX},
 };
 use disco_os::{
     digest::{Hashing, digest_of, finished},
-    plain_file,
+    free_space, plain_file,
     process::replace_unsynced,
-    room,
 };
 use ring::digest::{Context, SHA256};
 use std::{
@@ -92,7 +91,7 @@ impl Store {
     }
 
     pub(super) fn room(&self) -> Result<u64, String> {
-        File::open(&self.blobs).and_then(room::left).map_err(|error| format!("cannot read the free disk space: {error}"))
+        File::open(&self.blobs).and_then(free_space::left).map_err(|error| format!("cannot read the free disk space: {error}"))
     }
 
     /// Checks that the disk has room for this many more bytes. If not, asks for it, and waits while the node makes some.
@@ -100,7 +99,7 @@ impl Store {
     /// # Errors
     /// There is not enough room. The error is a message for the user.
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), String> {
-        let free = || room::size(&self.blobs).map_or(0, |(_, free)| free >> 20);
+        let free = || free_space::size(&self.blobs).map_or(0, |(_, free)| free >> 20);
         let (mut room, mut most, mut grown_at) = (self.room()?, free(), Instant::now());
         while let Some(ask) = self.asks_for_room.as_ref().filter(|_| room < bytes && grown_at.elapsed() < ROOM_GROWS_WITHIN) {
             ask(bytes);

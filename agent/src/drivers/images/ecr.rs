@@ -3,7 +3,7 @@
 //! A token is valid for 12 hours, and is never stored: each download asks for one when the registry demands a login.
 
 use super::http::Failure;
-use disco_model::causes::with_causes;
+use disco_model::base::error_chain::with_causes;
 use sigv4_ec2::{Client, Error, ErrorCode};
 use std::time::Duration;
 

@@ -11,14 +11,16 @@ use super::{
     manifest::Blob,
     name::ImageName,
     order::{Login, Order, Report, Work},
-    patience::Patience,
     record::{Document, ImageRecord, config_of, platforms_of},
     registry::Registry,
+    retries::Patience,
 };
 use disco_model::{
-    digest::Digest,
-    limits::{IMAGE_MANIFEST_BYTES_MAX, LAYERS_FETCHED_MAX},
-    runner::{LayerAnswer, Request},
+    base::{
+        digest::Digest,
+        limits::{IMAGE_MANIFEST_BYTES_MAX, LAYERS_FETCHED_MAX},
+    },
+    services::runner::{LayerAnswer, Request},
 };
 use disco_os::{digest::digest_of, frame::blocking, socket_path::SocketPath, syscall};
 use std::{

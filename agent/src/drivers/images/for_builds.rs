@@ -2,7 +2,7 @@
 
 use super::{Images, Login, http::authority_files};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use disco_model::{builds::given_file, digest::Digest};
+use disco_model::{base::digest::Digest, projects::builds::given_file};
 use disco_os::helpers;
 use serde_json::{Map, json};
 

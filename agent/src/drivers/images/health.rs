@@ -1,7 +1,7 @@
 //! Reads the health check of an image (HEALTHCHECK in a Dockerfile). OCI defines no format for health checks; all image builders use
 //! Docker's.
 
-use disco_model::health::{Check, GRACE_MS, Health};
+use disco_model::services::health::{Check, GRACE_MS, Health};
 use serde::Deserialize;
 
 /// All times are in nanoseconds, and 0 stands for the default.

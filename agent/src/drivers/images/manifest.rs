@@ -6,10 +6,12 @@
 
 use super::health::Healthcheck;
 use disco_model::{
-    codec,
-    container::ImageConfig,
-    digest::Digest,
-    limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, IMAGE_MANIFEST_BYTES_MAX, LAYER_BYTES_MAX},
+    base::{
+        codec,
+        digest::Digest,
+        limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, IMAGE_MANIFEST_BYTES_MAX, LAYER_BYTES_MAX},
+    },
+    services::container::ImageConfig,
 };
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, de::IgnoredAny};

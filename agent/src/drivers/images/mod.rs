@@ -6,6 +6,7 @@
 
 mod archive;
 mod blobs;
+mod bucket;
 mod child;
 mod ecr;
 pub mod fetch;
@@ -16,22 +17,21 @@ mod manifest;
 mod name;
 mod neighbours;
 pub mod order;
-mod patience;
 mod processors;
 #[cfg(test)]
 mod properties;
-mod pushed;
+mod pushed_images;
 mod record;
 mod registry;
-mod sending;
-mod stored;
+mod retries;
+mod server;
 
 pub use manifest::Blob;
 pub use name::ImageName;
 pub(crate) use name::mirror;
 pub(crate) use neighbours::Neighbours;
 pub use order::Login;
-pub use pushed::NewImage;
+pub use pushed_images::NewImage;
 
 pub(crate) use self::http::INSTALLED_ROOTS;
 
@@ -39,17 +39,21 @@ use self::{
     blobs::Store,
     child::FetchChild,
     order::{Order, Report, Work},
-    pushed::Pushed,
+    pushed_images::Pushed,
     record::ImageRecord,
 };
-use crate::drivers::room::Room;
+use crate::drivers::disk_space::Room;
 use async_io::Timer;
 use disco_model::{
-    container::{Image, ImageConfig},
-    digest::Digest,
-    image::owner,
-    limits::{IMAGES_FETCHED_MAX, NODE_LAYERS_MAX},
-    runner::Request,
+    base::{
+        digest::Digest,
+        limits::{IMAGES_FETCHED_MAX, NODE_LAYERS_MAX},
+    },
+    services::{
+        container::{Image, ImageConfig},
+        image::owner,
+        runner::Request,
+    },
 };
 use disco_os::{frame, helpers, socket_path::SocketPath};
 use futures_lite::FutureExt;

@@ -3,7 +3,7 @@
 //! The rules are those of Docker. A name without a registry refers to an image on Docker Hub. If such a name has no folder either, the
 //! image is in `library/`.
 
-use disco_model::digest::Digest;
+use disco_model::base::digest::Digest;
 use std::{fmt, net::Ipv4Addr, str::FromStr};
 
 const HUB: &str = "docker.io";

@@ -9,7 +9,11 @@ use crate::drivers::{
     peers::{ImageDocuments, ImageSource, Peers},
 };
 use async_io::Timer;
-use disco_model::{container::Image, digest::Digest, ids::NodeId, image::owner, limits::IMAGE_MANIFEST_BYTES_MAX, query::ImageSources};
+use disco_model::{
+    base::{digest::Digest, ids::NodeId, limits::IMAGE_MANIFEST_BYTES_MAX},
+    query::ImageSources,
+    services::{container::Image, image::owner},
+};
 use disco_os::helpers;
 use futures_lite::StreamExt;
 use proto::with_timeout;

@@ -1,7 +1,7 @@
 //! The messages between the daemon and its child process `discod __fetch`.
 
 use super::manifest::Blob;
-use disco_model::{digest::Digest, secret::SecretValue};
+use disco_model::{base::digest::Digest, projects::secret::SecretValue};
 use minicbor::{Decode, Encode};
 use std::fmt;
 

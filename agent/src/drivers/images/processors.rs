@@ -6,8 +6,8 @@ use super::{
     order::{Report, Work},
 };
 use disco_model::{
-    digest::Digest,
-    node::NodeState,
+    base::digest::Digest,
+    cluster::node::NodeState,
     query::{Answer, Principal, Query, Request, View},
 };
 use disco_os::helpers;

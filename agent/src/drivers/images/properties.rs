@@ -8,10 +8,14 @@ use super::{
     order::{Order, Report, Work},
 };
 use disco_model::{
-    codec,
-    container::Image,
-    limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, LAYER_BYTES_MAX},
-    runner::{MESSAGE_BYTES_MAX, Request},
+    base::{
+        codec,
+        limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, LAYER_BYTES_MAX},
+    },
+    services::{
+        container::Image,
+        runner::{MESSAGE_BYTES_MAX, Request},
+    },
 };
 use disco_os::{
     digest::digest_of,

@@ -1,7 +1,10 @@
 //! The parsed form of an image's JSON documents. A node stores it to avoid parsing the JSON again.
 
 use super::manifest::{Blob, Manifest, Platform, choose, is_bundle, parse, parse_config};
-use disco_model::{container::ImageConfig, digest::Digest, service::is_name};
+use disco_model::{
+    base::digest::Digest,
+    services::{container::ImageConfig, service::is_name},
+};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 

@@ -12,7 +12,7 @@ use super::{
     order::Login,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use disco_model::{digest::Digest, limits::IMAGE_MANIFEST_BYTES_MAX};
+use disco_model::base::{digest::Digest, limits::IMAGE_MANIFEST_BYTES_MAX};
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,

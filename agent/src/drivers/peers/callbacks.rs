@@ -7,7 +7,7 @@
 
 use super::Peers;
 use async_channel::{Receiver, Sender};
-use disco_model::ids::NodeId;
+use disco_model::base::ids::NodeId;
 use disco_pki::Expected;
 use proto::{CallbackId, Callbacks, Channel, ChannelLimits, v1, wire::from_proto, with_timeout};
 use smol::Task;

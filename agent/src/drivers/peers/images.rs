@@ -3,7 +3,7 @@
 //! Each image has a connection of its own. If images shared the connection with Raft messages, a large file would delay those messages.
 
 use super::{Peers, keeping};
-use disco_model::{digest::Digest, ids::NodeId};
+use disco_model::base::{digest::Digest, ids::NodeId};
 use disco_pki::Expected;
 use futures_lite::{Stream, StreamExt};
 use proto::{Channel, v1};

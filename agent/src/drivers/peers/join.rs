@@ -1,7 +1,7 @@
 //! Asks a seed node (a node whose address this node was given) to let this node join the cluster: builds the request and interprets the
 //! answer.
 
-use disco_model::{command::KINDS_KNOWN, ids::NodeId, query::ManagerAddress};
+use disco_model::{base::ids::NodeId, command::KINDS_KNOWN, query::ManagerAddress};
 use disco_pki::{JoinToken, PkiError, Purpose, TokenProof};
 use proto::{
     Channel, ChannelLimits, Message as _, Session, Spawner, TransportError, v1,

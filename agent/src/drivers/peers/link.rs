@@ -7,10 +7,12 @@
 use crate::drivers::inbox::ReplicaHandle;
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    codec,
-    ids::{MemberId, NodeId},
+    base::{
+        codec,
+        ids::{MemberId, NodeId},
+        limits::RAFT_MESSAGE_BYTES_MAX,
+    },
     io::{Clocks, Input},
-    limits::RAFT_MESSAGE_BYTES_MAX,
 };
 use futures_lite::{Stream, StreamExt, stream};
 use proto::{Channel, Spawner, v1::RaftBatch};

@@ -19,10 +19,12 @@ pub use images::{ImageDocuments, ImageSource};
 use self::{link::Link, visit::Visit};
 use crate::drivers::{artifacts::Outgoing, inbox::ReplicaHandle};
 use disco_model::{
-    codec,
-    ids::{MemberId, NodeId},
+    base::{
+        codec,
+        ids::{MemberId, NodeId},
+        limits::SCRIPT_HOOK_MS_MAX,
+    },
     io::{Access, Clocks, Input, Keyring},
-    limits::SCRIPT_HOOK_MS_MAX,
     query::{ManagerAddress, Report},
 };
 use disco_pki::Expected;

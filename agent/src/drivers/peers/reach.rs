@@ -6,7 +6,7 @@
 
 use super::Peers;
 use disco_model::{
-    ids::NodeId,
+    base::ids::NodeId,
     io::{Input, Obstacle},
 };
 use disco_pki::Expected;

@@ -2,12 +2,12 @@
 
 use super::{Peers, visit::Visit};
 use disco_model::{
-    authority::Authorities,
-    ids::NodeId,
+    base::ids::NodeId,
+    cluster::authority::Authorities,
     io::Input,
     query::{LogFacts, ManagerAddress, Report},
     report::DOUBLED,
-    task::Orders,
+    services::task::Orders,
 };
 use disco_pki::PkiError;
 use proto::{

@@ -2,7 +2,7 @@
 //! background, so that a dead name server delays no election.
 
 use super::Peers;
-use disco_model::{query::ManagerAddress, seeds::is_list};
+use disco_model::{cluster::seeds::is_list, query::ManagerAddress};
 use disco_provider::seeds::resolve;
 use std::{
     collections::BTreeMap,

@@ -1,6 +1,6 @@
 //! Sends a snapshot in chunks, so that neither side needs memory for a second full copy.
 
-use disco_model::{ids::MemberId, limits::SNAPSHOT_BYTES_MAX};
+use disco_model::base::{ids::MemberId, limits::SNAPSHOT_BYTES_MAX};
 use futures_lite::{FutureExt, stream};
 use proto::{
     Channel,

@@ -11,10 +11,12 @@ use super::{
 use crate::drivers::compat::former_tasks;
 use async_channel::{Receiver, Sender};
 use disco_model::{
+    cluster::share::ShareTrouble,
     io::Input,
-    runner::{NodeInfo, Reply, Request},
-    share::ShareTrouble,
-    task::{Exit, TaskCall, TaskEvent, TaskNumber},
+    services::{
+        runner::{NodeInfo, Reply, Request},
+        task::{Exit, TaskCall, TaskEvent, TaskNumber},
+    },
 };
 use disco_os::frame;
 use disco_runner::task_logs::Logs;

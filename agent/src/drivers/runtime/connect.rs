@@ -1,7 +1,7 @@
 //! Connects to the runner, and starts it if it is not running.
 
 use super::Place;
-use disco_model::{ids::NodeId, runner::Resident};
+use disco_model::{base::ids::NodeId, services::runner::Resident};
 use disco_os::{helpers, resident, syscall::ChildSetup};
 use smol::Async;
 use std::{io, os::unix::net::UnixStream};

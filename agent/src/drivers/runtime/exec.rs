@@ -3,11 +3,9 @@
 
 use super::{Place, connect::connect, renew};
 use disco_model::{
-    condition::DiskState,
-    digest::Digest,
-    limits::EXECS_MAX,
-    runner::DiskUse,
-    runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, Request, Usage, VolumeAnswer, VolumeWork},
+    base::{digest::Digest, limits::EXECS_MAX},
+    cluster::condition::DiskState,
+    services::runner::{DiskUse, ExecInput, ExecOrder, ExecOutput, NodeInfo, Request, Usage, VolumeAnswer, VolumeWork},
 };
 use disco_os::{frame, resident};
 use futures_lite::AsyncWriteExt;
@@ -15,13 +13,15 @@ use smol::{
     Async,
     lock::{Semaphore, SemaphoreGuardArc},
 };
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::{
     io::{self, ErrorKind},
     net::Shutdown,
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
 };
 
 /// Makes short connections to the runner.

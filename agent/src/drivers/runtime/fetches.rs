@@ -4,12 +4,14 @@ use super::{Place, Report, connect::connect};
 use crate::drivers::images::{CleanUp, Images, Login};
 use async_io::Timer;
 use disco_model::{
-    container::{Image, ImageConfig},
-    digest::Digest,
+    base::digest::Digest,
     io::Input,
-    runner::NodeInfo,
-    secret::SecretValue,
-    task::{ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    projects::secret::SecretValue,
+    services::{
+        container::{Image, ImageConfig},
+        runner::NodeInfo,
+        task::{ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    },
 };
 use disco_os::helpers;
 use disco_runner::{container, layers};

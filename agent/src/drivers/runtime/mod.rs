@@ -12,7 +12,10 @@ pub(crate) use fetches::Fetches;
 use self::{client::Client, exec::RunnerHandle};
 use crate::drivers::images::Images;
 use async_channel::Sender;
-use disco_model::{io::Input, runner::NodeInfo, task::TaskCall};
+use disco_model::{
+    io::Input,
+    services::{runner::NodeInfo, task::TaskCall},
+};
 use disco_runner::{record::has_records, task_logs::Logs};
 use proto::Spawner;
 use std::{
@@ -48,7 +51,7 @@ pub struct Place {
 
 impl Place {
     fn socket(&self) -> PathBuf {
-        self.service.clone().unwrap_or_else(|| self.tasks.join(disco_model::runner::SOCKET))
+        self.service.clone().unwrap_or_else(|| self.tasks.join(disco_model::services::runner::SOCKET))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Asks the runner to replace its own program while the tasks keep running. See `runner::renewal`.
 
-use disco_model::runner::{Renewal, Request};
+use disco_model::services::runner::{Renewal, Request};
 use disco_os::{digest::Digest, frame, helpers, resident};
 use futures_lite::FutureExt;
 use smol::Async;

@@ -6,7 +6,7 @@
 use super::{exec::RunnerHandle, renew};
 use crate::drivers::programs::ProgramStore;
 use async_channel::{Receiver, Sender};
-use disco_model::runner::{OldProcess, Resident, WhyOld};
+use disco_model::services::runner::{OldProcess, Resident, WhyOld};
 use disco_net::renewal::Residents;
 use disco_os::helpers;
 use futures_lite::FutureExt;

@@ -10,19 +10,18 @@
 //!   Only then does it open the file itself: a damaged file stays unchanged.
 //! - After a failed write it is unknown what reached the disk, so the node stops (`Input::StoreFailed`).
 
-mod aside;
 mod error;
 mod overlay;
-mod reserved;
+mod reserve;
+mod safety_copy;
 mod thread;
 
 pub use error::StoreError;
 pub use thread::{StoreHandle, spawn};
 
 use disco_model::{
-    ids::MemberId,
+    base::{ids::MemberId, limits},
     io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
-    limits,
 };
 use disco_os::{
     process,
@@ -102,7 +101,7 @@ impl Store {
         if expect == Expect::New && restored != Restored::default() {
             return Err(StoreError::Unexpected { path: path.into() });
         }
-        let database = reserved::Reserved::open(path)
+        let database = reserve::Reserved::open(path)
             .and_then(|file| builder().create_with_backend(file))
             .map_err(|e| StoreError::engine("open", path, e))?;
         Ok(Store { path: path.into(), database, restored, broken: false })
@@ -148,7 +147,7 @@ impl Store {
     }
 
     fn set_aside(&self) -> Result<(), StoreError> {
-        let copy = aside::copy(&self.path).map_err(|e| StoreError::io("keep a copy of", &self.path, e))?;
+        let copy = safety_copy::copy(&self.path).map_err(|e| StoreError::io("keep a copy of", &self.path, e))?;
         log::warn!("the former content of the store is in {}", copy.display());
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The store has its own thread, so that a slow disk does not delay heartbeats.
 
 use super::Store;
-use disco_model::{causes::with_causes, io::Batch};
+use disco_model::{base::error_chain::with_causes, io::Batch};
 use std::{
     io,
     sync::mpsc::{SyncSender, sync_channel},

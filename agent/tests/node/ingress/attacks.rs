@@ -8,8 +8,8 @@ use crate::ingress::{
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use disco_model::{
-    limits::{HEAD_BYTES_MAX, HEAD_LINES_MAX},
-    public::PublicName,
+    base::limits::{HEAD_BYTES_MAX, HEAD_LINES_MAX},
+    network::public::PublicName,
 };
 use disco_os::syscall::raise_files_max;
 use std::{

@@ -3,11 +3,12 @@
 
 use super::task::Task;
 use disco_model::{
-    ingress::{IngressTable, Route, ServedCertificate, VisitorLoad},
-    public::PublicName,
-    runner::Resident,
-    secret::SecretValue,
-    task::TaskNumber,
+    network::{
+        ingress::{IngressTable, Route, ServedCertificate, VisitorLoad},
+        public::PublicName,
+    },
+    projects::secret::SecretValue,
+    services::{runner::Resident, task::TaskNumber},
 };
 use disco_net::{
     ingress::{Batch, Count, Message, Seen, Wanted},

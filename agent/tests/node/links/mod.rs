@@ -12,12 +12,14 @@ use agent::drivers::{
     runtime::{Place, Runtime},
 };
 use disco_model::{
-    ids::{ClusterId, MemberId, NodeId},
+    base::ids::{ClusterId, MemberId, NodeId},
     io::{Access, Clocks, Input, Keyring},
     query::{Answer, ManagerAddress, Peer, Report, View},
-    runner::NodeInfo,
-    service::ServiceSpec,
-    task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    services::{
+        runner::NodeInfo,
+        service::ServiceSpec,
+        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    },
 };
 use disco_net::{ingress::Ingress, links, links::Links};
 use disco_pki::{Authority, CallerVerifier, Expected, Trust};

@@ -1,12 +1,14 @@
 //! The status with which the tests answer in place of a replica.
 
 use disco_model::{
-    ids::{ClusterId, NodeId},
-    node::{NodeRecord, NodeState, Role},
+    base::ids::{ClusterId, NodeId},
+    cluster::node::{NodeRecord, NodeState, Role},
     query::{ServiceView, StatusView},
-    service::ServiceSpec,
-    service_record::{Rollout, ServiceRecord},
-    task::{TaskNumber, TaskRecord, TaskSeen, TaskState},
+    services::{
+        service::ServiceSpec,
+        service_record::{Rollout, ServiceRecord},
+        task::{TaskNumber, TaskRecord, TaskSeen, TaskState},
+    },
 };
 
 /// The status of a cluster whose service `web` has one task on each of these nodes.

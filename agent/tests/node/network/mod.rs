@@ -3,10 +3,12 @@
 mod rig;
 
 use disco_model::{
-    ids::{ClusterId, TaskNumber},
-    link::{Caller, Endpoint, LinkTable, Relay, Target},
-    network::{Address, Member, NetworkLimit, NetworkTable, Peer, Seat},
-    switch::Traffic,
+    base::ids::{ClusterId, TaskNumber},
+    network::{
+        link::{Caller, Endpoint, LinkTable, Relay, Target},
+        switch::Traffic,
+        table::{Address, Member, NetworkLimit, NetworkTable, Peer, Seat},
+    },
 };
 use disco_net::links::{Visit, Visited};
 use disco_os::{descriptor, frame, syscall};

@@ -1,9 +1,9 @@
 //! A node with the real process `discod links`. The test stands in for its runner, and a pair of datagram sockets for the TUN device.
 
 use disco_model::{
-    ids::NodeId,
-    runner::{LinkAnswer, LinkRequest, Request, Resident},
-    switch::{SwitchOrder, Traffic},
+    base::ids::NodeId,
+    network::switch::{SwitchOrder, Traffic},
+    services::runner::{LinkAnswer, LinkRequest, Request, Resident},
 };
 use disco_net::links::{Links, Place};
 use disco_os::{

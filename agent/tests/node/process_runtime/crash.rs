@@ -2,11 +2,12 @@
 
 use crate::process_runtime::rig::{Ground, Rig, fresh_node, lives, order, shell};
 use disco_model::{
-    ids::NodeId,
+    base::{ids::NodeId, limits},
     io::Input,
-    limits,
-    runner::RUNNER_PID,
-    task::{Exit, TaskEvent},
+    services::{
+        runner::RUNNER_PID,
+        task::{Exit, TaskEvent},
+    },
 };
 use disco_os::{
     process,

@@ -1,7 +1,7 @@
 //! Tests what happens to tasks and their output when the log disk hangs.
 
 use crate::process_runtime::rig::{Ground, Rig, fresh_node, order};
-use disco_model::task::TaskEvent;
+use disco_model::services::task::TaskEvent;
 use disco_os::syscall;
 use disco_runner::task_logs::lines::Wanted;
 use std::{

@@ -1,7 +1,7 @@
 //! Tests the programs of `disco exec`: their output, their user, and what they leave in the background.
 
 use crate::process_runtime::rig::{Rig, lives, on_a_node, shell};
-use disco_model::{
+use disco_model::services::{
     runner::{ExecOrder, ExecOutput},
     task::{Exit, TaskCall, TaskNumber},
 };

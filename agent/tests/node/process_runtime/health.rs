@@ -2,10 +2,12 @@
 
 use crate::process_runtime::rig::{Ground, Rig, fresh_node, lives, on_a_node, shell};
 use disco_model::{
-    health::{Check, Health, HttpCheck},
-    secret::SecretValue,
-    service::PortSpec,
-    task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    projects::secret::SecretValue,
+    services::{
+        health::{Check, Health, HttpCheck},
+        service::PortSpec,
+        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    },
 };
 use std::{
     collections::BTreeMap,

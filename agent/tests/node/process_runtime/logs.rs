@@ -1,7 +1,7 @@
 //! Tests the logs of tasks: their size limit, the times and the order of lines, and damaged log files.
 
 use crate::process_runtime::rig::{on_a_node, shell};
-use disco_model::limits;
+use disco_model::base::limits;
 use disco_runner::task_logs::{
     file::LogFile,
     lines::{Line, Reader, Wanted},

@@ -11,11 +11,13 @@ mod rig;
 
 use crash::AgentSide;
 use disco_model::{
-    limits,
-    service::PortSpec,
-    task::{Exit, TaskCall, TaskEvent, TaskNumber},
+    base::limits,
+    services::{
+        service::PortSpec,
+        task::{Exit, TaskCall, TaskEvent, TaskNumber},
+    },
 };
-use disco_runner::{record::all_in, sweep::sweep, task_logs::lines::Wanted};
+use disco_runner::{record::all_in, task_logs::lines::Wanted, tasks::kill::sweep};
 use rig::{alone_on_a_node, lives, on_a_node, order, shell};
 use std::{
     fs,

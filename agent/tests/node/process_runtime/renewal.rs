@@ -2,10 +2,12 @@
 
 use crate::process_runtime::rig::{Ground, Rig, fresh_node, lives, on_a_node, shell};
 use disco_model::{
-    digest::Digest,
+    base::digest::Digest,
     io::Input,
-    runner::{Renewal, Request},
-    task::{Exit, TaskCall, TaskEvent, TaskNumber},
+    services::{
+        runner::{Renewal, Request},
+        task::{Exit, TaskCall, TaskEvent, TaskNumber},
+    },
 };
 use disco_os::{frame, socket_path::SocketPath};
 use disco_runner::{
@@ -28,7 +30,7 @@ const DISCOD: &str = env!("CARGO_BIN_EXE_discod");
 
 /// Asks the runner to switch to this program. Returns `None` if the runner exits without an answer.
 async fn ask(ground: &Ground, program: &Path) -> Option<Renewal> {
-    let socket = ground.path().join("tasks").join(disco_model::runner::SOCKET);
+    let socket = ground.path().join("tasks").join(disco_model::services::runner::SOCKET);
     let path = SocketPath::of(&socket).expect("the folder is there");
     let stream = Async::<UnixStream>::connect(path.as_path()).await.expect("the runner listens");
     let program = program.to_string_lossy().into_owned();
@@ -140,7 +142,7 @@ fn a_task_that_is_being_stopped_gets_one_signal_and_its_time_also_from_a_renewed
 fn a_renewal_is_refused_while_the_runner_unpacks_an_image() {
     on_a_node(async |rig, ground| {
         rig.start(shell(1, "exec sleep 1000")).await;
-        let socket = ground.path().join("tasks").join(disco_model::runner::SOCKET);
+        let socket = ground.path().join("tasks").join(disco_model::services::runner::SOCKET);
         let path = SocketPath::of(&socket).expect("the folder is there");
         let layer = Async::<UnixStream>::connect(path.as_path()).await.expect("the runner listens");
         let request = Request::Layer { digest: Digest::new([1; 32]), bytes: 1_000, below: Vec::new() };
@@ -199,7 +201,7 @@ fn discod_runner_renew_replaces_the_program_of_the_runner() {
         // Append some bytes, so that the copy has another digest and the runner treats it as a different program.
         OpenOptions::new().append(true).open(&newer).and_then(|mut file| file.write_all(b"newer")).expect("the file was just created");
         rig.start(shell(1, "exec sleep 1000")).await;
-        let socket = ground.path().join("tasks").join(disco_model::runner::SOCKET);
+        let socket = ground.path().join("tasks").join(disco_model::services::runner::SOCKET);
         let renew = |socket: &Path| {
             let output = Command::new(&newer).args(["runner", "--renew"]).arg(socket).output().expect("the program starts");
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

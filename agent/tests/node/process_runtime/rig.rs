@@ -7,13 +7,15 @@ use agent::drivers::{
 };
 use async_channel::Receiver;
 use disco_model::{
-    ids::{ClusterId, NodeId},
+    base::ids::{ClusterId, NodeId},
     io::Input,
-    runner,
-    runner::NodeInfo,
-    secret::TaskSecrets,
-    service::ServiceSpec,
-    task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    projects::secret::TaskSecrets,
+    services::{
+        runner,
+        runner::NodeInfo,
+        service::ServiceSpec,
+        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    },
 };
 use disco_os::{process::ProcessRecord, syscall};
 use disco_runner::task_logs::lines::{Line, Reader, Wanted};

@@ -3,11 +3,10 @@
 
 use crate::providers::{cloud::Cloud, conformance, conformance::Stage};
 use disco_model::{
-    ids::ClusterId,
-    instance::parameter::{SEEDS, SPOT},
+    base::{ids::ClusterId, limits::EVENT_TEXT_BYTES_MAX},
     io::{Provided, ProviderCall},
-    limits::EVENT_TEXT_BYTES_MAX,
-    open_port::OpenPort,
+    machines::instance::parameter::{SEEDS, SPOT},
+    network::open_port::OpenPort,
     query::LaunchRequest,
 };
 use disco_pki::Authority;

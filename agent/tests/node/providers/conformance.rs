@@ -1,9 +1,9 @@
 //! Tests the guarantees that every provider must give. `agent/provider/src/lib.rs` describes them.
 
 use disco_model::{
-    ids::{ClusterId, OperationId},
-    instance::{InstanceSeen, InstanceState},
+    base::ids::{ClusterId, OperationId},
     io::{Provided, ProviderCall},
+    machines::instance::{InstanceSeen, InstanceState},
     query::LaunchRequest,
 };
 use disco_provider::{FirstLaunch, Launched, Provider, ProviderError, carry_out, first_operation};

@@ -2,8 +2,8 @@
 
 use crate::providers::cloud::Cloud;
 use disco_model::{
-    disk::{Attachment, DiskAnswer, DiskCall, DiskChange},
-    ids::ClusterId,
+    base::ids::ClusterId,
+    volumes::disk::{Attachment, DiskAnswer, DiskCall, DiskChange},
 };
 use disco_provider::{
     AwsProvider, Provider,

@@ -2,8 +2,8 @@
 
 use agent::drivers::dns::carry_out;
 use disco_model::{
-    dns::{DnsAccess, DnsCall, DnsProvider},
-    secret::SecretValue,
+    network::dns::{DnsAccess, DnsCall, DnsProvider},
+    projects::secret::SecretValue,
 };
 use sigv4_ec2::{Client, Credentials, RecordChange, RecordSet};
 use std::{env, process::Command};
@@ -37,7 +37,7 @@ fn records_that_somebody_else_has_set_are_never_changed() {
     let Ok(login) = env::var(LOGIN) else { return start_with_moto() };
     let set = |name: &str, addresses: &[&str]| {
         let login = Some(SecretValue::new(login.clone().into_bytes()));
-        let access = DnsAccess { provider: DnsProvider::Route53, login, cluster: disco_model::ids::ClusterId(1) };
+        let access = DnsAccess { provider: DnsProvider::Route53, login, cluster: disco_model::base::ids::ClusterId(1) };
         let addresses = addresses.iter().map(|address| address.parse().expect("an address")).collect();
         carry_out(&DnsCall { access, name: name.into(), addresses }, &|_| Err("no script has a part in this".into()))
     };

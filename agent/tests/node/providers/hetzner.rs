@@ -2,9 +2,9 @@
 
 use crate::providers::{conformance, conformance::Stage};
 use disco_model::{
-    ids::ClusterId,
-    instance::{InstanceState, parameter::SEEDS},
+    base::ids::ClusterId,
     io::{Provided, ProviderCall},
+    machines::instance::{InstanceState, parameter::SEEDS},
     query::LaunchRequest,
 };
 use disco_pki::Authority;

@@ -2,7 +2,7 @@
 
 use crate::providers::{conformance, conformance::Stage};
 use disco_model::{
-    ids::{ClusterId, OperationId},
+    base::ids::{ClusterId, OperationId},
     query::LaunchRequest,
 };
 use disco_provider::{Host, HostsProvider, Provider};

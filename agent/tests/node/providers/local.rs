@@ -3,9 +3,9 @@
 
 use crate::providers::{conformance, conformance::Stage};
 use disco_model::{
-    ids::{ClusterId, OperationId},
-    instance::InstanceState,
+    base::ids::{ClusterId, OperationId},
     io::{Provided, ProviderCall},
+    machines::instance::InstanceState,
     query::LaunchRequest,
 };
 use disco_os::process::ProcessRecord;

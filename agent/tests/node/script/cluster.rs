@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use disco_model::{
-    script::RegistrationKind,
-    service::{Replicas, ServiceSpec},
-    settings::SettingsChange,
+    cluster::settings::SettingsChange,
+    projects::script::RegistrationKind,
+    services::service::{Replicas, ServiceSpec},
 };
 use disco_script::{Declared, Limits, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};

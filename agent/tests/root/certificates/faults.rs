@@ -3,7 +3,7 @@
 
 use crate::certificates::{answer_challenges, is_accepted, no_script};
 use agent::drivers::acme;
-use disco_model::certificate::{CertificateAuthority, CertificateCall, Certified};
+use disco_model::network::certificate::{CertificateAuthority, CertificateCall, Certified};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned,

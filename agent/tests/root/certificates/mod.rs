@@ -4,9 +4,11 @@ mod faults;
 
 use agent::drivers::acme;
 use disco_model::{
-    certificate::{CertificateAuthority, CertificateCall, Certified},
-    dns::{DnsAccess, DnsProvider},
-    secret::SecretValue,
+    network::{
+        certificate::{CertificateAuthority, CertificateCall, Certified},
+        dns::{DnsAccess, DnsProvider},
+    },
+    projects::secret::SecretValue,
 };
 use rustls::{
     RootCertStore,
@@ -173,7 +175,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
         panic!("creating an account key must not need the authority")
     };
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
-    let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, cluster: disco_model::ids::ClusterId(1) });
+    let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, cluster: disco_model::base::ids::ClusterId(1) });
     // The closure `script` stands in for the DNS function that cluster.js would provide.
     let set = RefCell::new(Vec::new());
     let script = |expression: String| {

@@ -6,11 +6,13 @@ use crate::containers::{
 };
 use disco_copies::{Folder, Place};
 use disco_model::{
-    container::{Mount, MountSource},
-    copies::{CopyOutcome, CopyRecord},
-    runner::{Request, SOCKET, VolumeAnswer, VolumeWork},
-    secret::SecretValue,
-    task::TaskOrder,
+    projects::secret::SecretValue,
+    services::{
+        container::{Mount, MountSource},
+        runner::{Request, SOCKET, VolumeAnswer, VolumeWork},
+        task::TaskOrder,
+    },
+    volumes::copies::{CopyOutcome, CopyRecord},
 };
 use disco_os::frame::blocking::{receive, send};
 use disco_runner::copies::message::{ChildOrder, FileAnswer, FileAsk, FromChild, PIECE_BYTES};

@@ -1,9 +1,9 @@
 //! Tests a node's side of a volume with a `disk`. The disks are loop devices, whose serial numbers are in a private /sys/block.
 
 use crate::containers::device::{disk as loop_device, make_ext4};
-use disco_model::disk::DiskOrder;
+use disco_model::volumes::disk::DiskOrder;
 use disco_os::syscall;
-use disco_runner::storage::{disk, sized};
+use disco_runner::storage::{disk, loop_volume};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use std::{fs, io, os::unix::fs::FileExt, path::Path};
 
@@ -39,17 +39,17 @@ fn a_disk_is_formatted_once_and_closed_only_when_nothing_has_it_mounted() {
     content.write_all_at(&[0xa7; 1 << 16], 0).and_then(|()| content.sync_all()).expect("the device works");
     refused(order("vol-0a", 1, true, false), "is not formatted again");
     order("vol-0a", 1, true, true).expect("the disk is blank");
-    let mounted = sized::mount(&path).expect("the disk is open");
+    let mounted = loop_volume::mount(&path).expect("the disk is open");
     fs::create_dir(mounted.data()).and_then(|()| fs::write(mounted.data().join("rows"), "kept")).expect("the disk works");
     order("vol-0a", 1, true, true).expect("an order may be repeated");
 
     refused(order("vol-0a", 2, false, false), "still has it mounted");
-    refused(sized::mount(&path), "not on this node");
+    refused(loop_volume::mount(&path), "not on this node");
     drop(mounted);
     order("vol-0a", 2, false, false).expect("nothing has it mounted");
     refused(order("vol-0a", 1, true, true), "newer order");
     order("vol-0a", 3, true, true).expect("the disk has its file system");
     refused(order("vol-0a", 2, false, false), "newer order");
-    let mounted = sized::mount(&path).expect("the disk is open");
+    let mounted = loop_volume::mount(&path).expect("the disk is open");
     assert_eq!(fs::read_to_string(mounted.data().join("rows")).ok().as_deref(), Some("kept"));
 }

@@ -2,11 +2,12 @@
 
 use crate::containers::rig::{Ground, HOST, busybox, layer, order, shell};
 use disco_model::{
-    container::{ContainerSpec, ImageVolumes, LocalFiles, Mount, MountSource, Packed},
-    digest::Digest,
-    ids::ClusterId,
-    service::ServiceSpec,
-    task::{Exit, HandOver, TaskEvent, TaskNumber, TaskOrder},
+    base::{digest::Digest, ids::ClusterId},
+    services::{
+        container::{ContainerSpec, ImageVolumes, LocalFiles, Mount, MountSource, Packed},
+        service::ServiceSpec,
+        task::{Exit, HandOver, TaskEvent, TaskNumber, TaskOrder},
+    },
 };
 use std::{
     fs,

@@ -1,7 +1,7 @@
 //! Tests that health checks run inside the container, with the container's files, environment variables and network.
 
 use crate::containers::rig::{Ground, Rig, busybox, order, shell};
-use disco_model::{
+use disco_model::services::{
     health::{Check, Health, HttpCheck},
     task::{TaskCall, TaskEvent, TaskNumber},
 };

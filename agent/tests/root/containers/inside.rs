@@ -1,7 +1,7 @@
 //! Tests the environment that a program has inside its container.
 
 use crate::containers::rig::{Ground, busybox, layer, lives, order, shell};
-use disco_model::{runner::TerminalSize, task::Exit};
+use disco_model::services::{runner::TerminalSize, task::Exit};
 use std::{
     fs,
     os::unix::fs::{MetadataExt, PermissionsExt},
@@ -101,12 +101,12 @@ fn the_error_of_a_container_that_cannot_start_names_the_reason() {
         }
     }));
     let mut incomplete = image.clone();
-    incomplete.layers.push(disco_model::digest::Digest::new([99; 32]));
+    incomplete.layers.push(disco_model::base::digest::Digest::new([99; 32]));
     let own = ground.path().join("data/keys").display().to_string();
     let mounted = |source: String| {
-        move |_: &mut _, container: &mut disco_model::container::ContainerSpec| {
-            let source = disco_model::container::MountSource::Node(source);
-            container.mounts = vec![disco_model::container::Mount { source, path: "/x".into(), read_only: false, filling: None }];
+        move |_: &mut _, container: &mut disco_model::services::container::ContainerSpec| {
+            let source = disco_model::services::container::MountSource::Node(source);
+            container.mounts = vec![disco_model::services::container::Mount { source, path: "/x".into(), read_only: false, filling: None }];
         }
     };
     let cases = [

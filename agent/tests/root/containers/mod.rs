@@ -16,7 +16,7 @@ mod runners;
 mod sizes;
 mod switch;
 
-use disco_model::task::Exit;
+use disco_model::services::task::Exit;
 use rig::{Ground, HOST, busybox, order, port, shell};
 
 #[test]

@@ -4,7 +4,7 @@ use crate::containers::{
     rig::{Ground, HOST, Network, busybox, layer, order, port, shell},
     switch::Way,
 };
-use disco_model::{
+use disco_model::services::{
     container::{Mount, MountSource},
     service::PortSpec,
     task::TaskOrder,

@@ -1,7 +1,7 @@
 //! Tests the name server of a container without root. The test plays the container, `discod links`, and a name server outside.
 
 use crate::containers::rig::{Ground, busybox, order};
-use disco_model::{network_options::NetworkOptions, surroundings::Surroundings};
+use disco_model::{network::network_options::NetworkOptions, services::container_options::Surroundings};
 use disco_os::{frame::blocking as frame, resident};
 use minicbor::bytes::ByteVec;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};

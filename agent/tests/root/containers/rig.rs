@@ -1,14 +1,18 @@
 //! Helpers for tests of containers: a runner in a network of its own, busybox images, and functions that send messages to the runner.
 
 use disco_model::{
-    container::{ContainerSpec, Image, ImageConfig},
-    digest::Digest,
-    ids::{ClusterId, NodeId},
-    network::Address,
-    runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, RUNNER_PID, Reply, Request},
-    secret::TaskSecrets,
-    service::{PortSpec, ServiceSpec},
-    task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    base::{
+        digest::Digest,
+        ids::{ClusterId, NodeId},
+    },
+    network::table::Address,
+    projects::secret::TaskSecrets,
+    services::{
+        container::{ContainerSpec, Image, ImageConfig},
+        runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, RUNNER_PID, Reply, Request},
+        service::{PortSpec, ServiceSpec},
+        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    },
 };
 use disco_os::{frame, process::ProcessRecord, syscall, syscall::SIGKILL};
 use disco_runner::record::{TaskFile, all_in};
@@ -233,7 +237,7 @@ impl Ground {
         command.args(["--node", &self.node.to_string(), "--folder"]).arg(self.tasks());
         command.arg("--logs").arg(self.path().join("data/logs")).stdin(Stdio::null()).stdout(Stdio::null());
         assert!(command.status().expect("the process runs").success());
-        let stream = UnixStream::connect(self.tasks().join(disco_model::runner::SOCKET)).expect("the runner listens");
+        let stream = UnixStream::connect(self.tasks().join(disco_model::services::runner::SOCKET)).expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let mut rig = Rig { stream, last: 0, logs: self.path().join("data/logs"), found: BTreeMap::new(), switch: None };
         let volumes_device = self.volumes_device.clone();
@@ -252,8 +256,13 @@ impl Ground {
     }
 
     /// Runs a program in the environment of a task. Returns its output and how it ended.
-    pub fn exec(&self, task: u64, command: &[&str], terminal: Option<disco_model::runner::TerminalSize>) -> Result<(String, Exit), String> {
-        let stream = UnixStream::connect(self.tasks().join(disco_model::runner::SOCKET)).expect("the runner listens");
+    pub fn exec(
+        &self,
+        task: u64,
+        command: &[&str],
+        terminal: Option<disco_model::services::runner::TerminalSize>,
+    ) -> Result<(String, Exit), String> {
+        let stream = UnixStream::connect(self.tasks().join(disco_model::services::runner::SOCKET)).expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let order = ExecOrder {
             signal: None,

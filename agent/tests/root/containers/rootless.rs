@@ -1,7 +1,7 @@
 //! Tests containers on a node that runs as an ordinary user with subordinate ids in /etc/subuid.
 
 use crate::containers::rig::{Ground, busybox, lives, order, port, shell};
-use disco_model::{
+use disco_model::services::{
     container::{Mount, MountSource},
     runner::TerminalSize,
     task::{Exit, TaskEvent},

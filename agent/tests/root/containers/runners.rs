@@ -2,9 +2,11 @@
 
 use crate::containers::rig::{Ground, busybox, layer, lives, order, port, shell};
 use disco_model::{
-    codec,
-    container::{Mount, MountSource},
-    task::{Exit, TaskEvent},
+    base::codec,
+    services::{
+        container::{Mount, MountSource},
+        task::{Exit, TaskEvent},
+    },
 };
 use disco_os::process;
 use disco_runner::record::TaskFile;

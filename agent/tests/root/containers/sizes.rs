@@ -2,11 +2,11 @@
 
 use crate::containers::rig::{Ground, Rig, busybox, layer, order};
 use disco_copies::{Folder, Options, Secret};
-use disco_model::{
+use disco_model::services::{
     container::{ImageConfig, Mount, MountSource},
     task::{TaskEvent, TaskOrder},
 };
-use disco_runner::storage::sized;
+use disco_runner::storage::loop_volume;
 use std::{
     fs,
     os::unix::fs::{FileExt, chown},
@@ -152,7 +152,7 @@ fn a_copy_of_a_large_volume_clones_what_has_changed() {
     let ground = Ground::new();
     let (image, mut rig) = (busybox(&ground), ground.connect());
     rig.script(&with_size(1, Some(2048), "cd /data; mkdir b; for f in a b/c d; do head -c 3000000 /dev/urandom >$f; done"), &image);
-    let mounted = sized::mount(&path(&ground)).expect("the volume is sound");
+    let mounted = loop_volume::mount(&path(&ground)).expect("the volume is sound");
     let (data, names, mut expected) = (mounted.data(), ["a", "b/c", "d"], Vec::new());
     let mut pause = |pause: bool| {
         for name in names {

@@ -2,10 +2,14 @@
 
 use crate::containers::rig::{Ground, Rig, address_of};
 use disco_model::{
-    network::{Address, Member, NetworkTable, Seat},
-    runner::{LinkAnswer, LinkRequest, Request, SOCKET},
-    switch::SwitchOrder,
-    task::TaskNumber,
+    network::{
+        switch::SwitchOrder,
+        table::{Address, Member, NetworkTable, Seat},
+    },
+    services::{
+        runner::{LinkAnswer, LinkRequest, Request, SOCKET},
+        task::TaskNumber,
+    },
 };
 use disco_os::{descriptor, frame};
 use smol::Async;

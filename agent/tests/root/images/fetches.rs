@@ -7,7 +7,7 @@ use crate::images::{
     rig::{Rig, block_on, image},
 };
 use agent::drivers::images::Login;
-use disco_model::digest::Digest;
+use disco_model::base::digest::Digest;
 use futures_lite::{FutureExt, future::zip};
 use serde_json::json;
 use std::{

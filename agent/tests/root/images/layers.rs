@@ -7,7 +7,7 @@ use crate::images::{
     registry::digest,
     rig::{Rig, processes},
 };
-use disco_model::digest::Digest;
+use disco_model::base::digest::Digest;
 use disco_os::syscall;
 use std::{
     fs::{self, Metadata},

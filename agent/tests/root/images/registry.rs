@@ -1,7 +1,7 @@
 //! Runs a real registry (Debian's `docker-registry`) on a loopback address, and pushes images to it.
 
 use crate::images::archive::gzip;
-use disco_model::digest::Digest;
+use disco_model::base::digest::Digest;
 use serde_json::{Value, json};
 use std::{
     fs,

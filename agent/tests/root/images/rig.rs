@@ -2,9 +2,11 @@
 
 use agent::drivers::images::{Images, Setting};
 use disco_model::{
-    container::Image,
-    digest::Digest,
-    runner::{LayerAnswer, Request},
+    base::digest::Digest,
+    services::{
+        container::Image,
+        runner::{LayerAnswer, Request},
+    },
 };
 use disco_os::{frame, process};
 use disco_runner::{end_recorded, layers};
@@ -66,7 +68,7 @@ impl Rig {
         command.arg("runner").arg("--folder").arg(&folder).arg("--logs").arg(self.path().join("logs")).args(["--node", "00000000000000c1"]);
         command.stdout(Stdio::null());
         assert!(command.status().expect("discod runs").success());
-        folder.join(disco_model::runner::SOCKET)
+        folder.join(disco_model::services::runner::SOCKET)
     }
 
     /// Returns the pids of the test's child processes that are fetching images.

@@ -6,7 +6,7 @@ use crate::images::{
     rig::{Rig, block_on, image},
 };
 use agent::drivers::images::CleanUp;
-use disco_model::digest::Digest;
+use disco_model::base::digest::Digest;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 

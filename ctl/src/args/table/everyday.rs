@@ -9,7 +9,7 @@ use crate::{
     args::spec::{Flag, Operand, ParsedArguments},
     terminal::message::Failure,
 };
-use disco_model::service::STOP_SIGNALS;
+use disco_model::services::service::STOP_SIGNALS;
 use std::{collections::BTreeMap, time::Duration};
 
 /// An empty `services` means all services of the project.

@@ -9,11 +9,14 @@ use crate::{
     terminal::message::Failure,
 };
 use disco_model::{
-    admin::Scope,
-    project::Project,
-    rights::{Permission, Rights},
+    base::limits,
+    cluster::{admin::Scope, node::Role},
+    machines::instance::InstanceDesired,
+    projects::{
+        permissions::{Permission, Rights},
+        project::Project,
+    },
 };
-use disco_model::{instance::InstanceDesired, limits, node::Role};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeCommand {

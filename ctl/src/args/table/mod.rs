@@ -27,7 +27,7 @@ pub use volumes::VolumeCommand;
 
 use super::spec::{self, Flag, Operand};
 use crate::terminal::message::Failure;
-use disco_model::{deploy::DeployWish, spelling::nearest};
+use disco_model::{base::spelling::nearest, projects::deploy::DeployWish};
 use std::net::SocketAddr;
 
 /// A row of the table: one command.

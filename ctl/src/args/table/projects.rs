@@ -2,7 +2,7 @@
 
 use super::{Command, STALE, Spec, YES, needs, switch, valued};
 use crate::{args::spec::ParsedArguments, terminal::message::Failure};
-use disco_model::deploy::DeployWish;
+use disco_model::projects::deploy::DeployWish;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProjectCommand {

@@ -13,7 +13,7 @@ use crate::{
     },
     terminal::message::Failure,
 };
-use disco_model::limits;
+use disco_model::base::limits;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

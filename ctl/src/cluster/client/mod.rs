@@ -16,7 +16,11 @@ use crate::{
     folder::context::{Context, Identity},
     terminal::message::{ErrorCode, Failure},
 };
-use disco_model::{ids::NodeId, instance::parameter, limits, refusal::Reason};
+use disco_model::{
+    base::{ids::NodeId, limits},
+    machines::instance::parameter,
+    refusal::Reason,
+};
 use disco_pki::{Expected, Managers, PkiError, Trust};
 use proto::{
     Channel, ChannelLimits, Spawner, TransportError,

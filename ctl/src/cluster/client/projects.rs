@@ -4,7 +4,7 @@
 //! only one project, and understand only these message types.
 
 use super::{CallError, Client, ErrorCode};
-use disco_model::{project::Project, refusal::Reason};
+use disco_model::{projects::project::Project, refusal::Reason};
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply, read_request, write_request::Op};
 
 const ONLY_ONE: &str = "the cluster's nodes run an older release, which knows one project only; upgrade them first";

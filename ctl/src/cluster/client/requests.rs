@@ -3,12 +3,10 @@
 //! Each method returns an error if the request is refused, or if no node answers in time.
 
 use super::{ATTEMPT_MAX, CallError, Client, ErrorCode, TimeLimits, mismatched, worth_another_try};
-use disco_model::admin::Scope;
-use disco_model::limits::BACKUP_PIECE_BYTES;
+use disco_model::{base::limits::BACKUP_PIECE_BYTES, cluster::admin::Scope};
 use futures_lite::{StreamExt as _, stream};
-use proto::Message as _;
 use proto::{
-    TransportError,
+    Message as _, TransportError,
     v1::{self, read_reply, read_request, write_request},
     wire::refusal::code_of,
 };

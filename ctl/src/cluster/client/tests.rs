@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::terminal::out::now_ms;
-use disco_model::{ids::ClusterId, io::Keyring};
+use disco_model::{base::ids::ClusterId, io::Keyring};
 use disco_pki::{Authority, check_csr, new_key, pem, public_key};
 use futures_lite::{StreamExt as _, stream};
 use proto::{

@@ -16,7 +16,7 @@ const WITHOUT_EFFECT: [&str; 11] =
 /// The `build` of the service, or that of another service which gives its image the name that this service uses.
 pub fn of<'a>(service: &Service<'a>) -> Option<&'a Node> {
     service.get("build").or_else(|| {
-        let name = |node: &Node| node.string().ok().map(|name| disco_model::image::full_name(&name));
+        let name = |node: &Node| node.string().ok().map(|name| disco_model::services::image::full_name(&name));
         let wanted = name(service.get("image")?)?;
         let Value::Map(services) = &service.shared.top.get("services")?.value else { return None };
         services.0.iter().filter(|other| service.shared.active.contains(&other.name)).find_map(|other| {

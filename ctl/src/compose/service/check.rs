@@ -2,7 +2,7 @@
 
 use super::{Service, full_name};
 use crate::compose::yaml::{Place, Value};
-use disco_model::limits::SECRET_BYTES_MAX;
+use disco_model::base::limits::SECRET_BYTES_MAX;
 use disco_script::read_service;
 use serde_json::{Value as Json, json};
 use std::{collections::BTreeMap, iter::successors};

@@ -2,7 +2,7 @@
 
 use super::{Service, process::duration};
 use crate::compose::yaml::{Node, Text, Value};
-use disco_model::health::GRACE_MS;
+use disco_model::services::health::GRACE_MS;
 use serde_json::{Map as Options, Value as Json, json};
 
 /// The environment variable that holds the health check's command if that command contains private values.

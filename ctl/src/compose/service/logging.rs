@@ -1,7 +1,7 @@
 //! `logging`: Docker's driver `syslog` becomes the option `logs`. What cannot be carried over is a warning, because the service still works.
 
 use super::{Service, entries, is_empty};
-use disco_model::log_drain::{FACILITIES, Receiver, is_tag};
+use disco_model::services::log_drain::{FACILITIES, Receiver, is_tag};
 use serde_json::json;
 
 pub fn read(service: &mut Service) {

@@ -6,32 +6,32 @@
 mod build;
 mod check;
 mod container;
+mod container_options;
 mod deploy;
 mod develop;
-mod given;
+mod files;
 mod health;
 mod logging;
 mod mounts;
 mod network;
 mod order;
-mod own;
 mod ports;
 mod process;
 mod public;
 mod resolver;
-mod surroundings;
+mod x_disco;
 
 use super::{
     files::Files,
     load::plain_path,
     notes::Notes,
     secrets::Secrets,
-    sides::NO_DOCKER,
+    side_services::NO_DOCKER,
     traefik::Traefik,
     variables::Variables,
     yaml::{Entry, Map, Node, Place, Value},
 };
-use disco_model::{limits::NAME_BYTES_MAX, spelling::nearest};
+use disco_model::base::{limits::NAME_BYTES_MAX, spelling::nearest};
 use disco_pki::sha256;
 use serde_json::{Map as Options, Value as Json};
 use std::{
@@ -238,13 +238,13 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
     ports::read(&mut service)?;
     mounts::read(&mut service)?;
     container::device_rules(&mut service)?;
-    given::read(&mut service)?;
-    surroundings::read(&mut service)?;
+    files::read(&mut service)?;
+    container_options::read(&mut service)?;
     health::read(&mut service)?;
     develop::read(&mut service);
     deploy::read(&mut service)?;
     public::read(&mut service)?;
-    own::read(&mut service)?;
+    x_disco::read(&mut service)?;
     check::declaration(&service)?;
     Ok(service)
 }

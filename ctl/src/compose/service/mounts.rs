@@ -2,13 +2,15 @@
 
 use super::{Service, fitting, full_name, plain_name};
 use crate::compose::{
-    sides::texts_in,
+    side_services::texts_in,
     yaml::{Entry, Node, Place, Value},
 };
 use disco_model::{
-    docker::is_socket,
-    nfs::NfsShare,
-    surroundings::{BindOption, Tmpfs},
+    services::{
+        container_options::{BindOption, Tmpfs},
+        docker::is_socket,
+    },
+    volumes::nfs::NfsShare,
 };
 use serde_json::{Map as Options, Value as Json, json};
 use std::{collections::BTreeMap, path::Path};

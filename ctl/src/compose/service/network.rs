@@ -2,7 +2,7 @@
 
 use super::{Service, entries, fitting, full_name, is_empty};
 use crate::compose::yaml::{Entry, Node, Place, Value};
-use disco_model::link::is_link_name;
+use disco_model::network::link::is_link_name;
 
 /// The network for services that do not list any networks.
 const DEFAULT: &str = "default";

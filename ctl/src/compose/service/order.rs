@@ -2,7 +2,7 @@
 
 use super::{Service, full_name};
 use crate::compose::yaml::{Entry, Node, Value};
-use disco_model::link::is_link_name;
+use disco_model::network::link::is_link_name;
 use serde_json::{Map as Options, json};
 
 /// `owner`: the service that `network_mode` names.

@@ -2,11 +2,13 @@
 
 use super::Service;
 use crate::compose::yaml::{Node, Place, Value};
-use disco_model::limits::PORTS_PER_SERVICE_MAX;
+use disco_model::base::limits::PORTS_PER_SERVICE_MAX;
 use serde_json::{Value as Json, json};
-use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
-use std::ops::RangeInclusive;
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+    ops::RangeInclusive,
+};
 
 /// What a port takes in a declaration.
 const PORT_BYTES: usize = 1024;

@@ -5,7 +5,7 @@ use crate::compose::{
     fields::Pair,
     yaml::{Entry, Node, Value},
 };
-use disco_model::network::NAME_SERVER;
+use disco_model::network::table::NAME_SERVER;
 use serde_json::{Map as Options, json};
 use std::net::IpAddr;
 

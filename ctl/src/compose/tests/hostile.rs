@@ -1,6 +1,6 @@
 //! Files that are damaged, generated, or made to exhaust `disco`.
 
-use crate::compose::{Stack, read, reading::Reading};
+use crate::compose::{Stack, read, read_options::Reading};
 use proptest::{collection::vec, prelude::any};
 use std::{collections::BTreeMap, io, path::Path};
 use testkit::property::{check, mutated};

@@ -13,12 +13,9 @@
 mod hostile;
 mod stacks;
 
-use super::script::one_line;
-use super::{Stack, read, reading::Reading};
+use super::{Stack, read, read_options::Reading, script::one_line};
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
-use std::io;
-use std::path::Path;
+use std::{collections::BTreeMap, io, path::Path};
 
 const TABLES: [(&str, &str); 9] = [
     ("forms.txt", include_str!("forms.txt")),

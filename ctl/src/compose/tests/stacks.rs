@@ -1,9 +1,7 @@
 //! Tests the Compose files in `ctl/tests/stacks/`. A comment at the top of each file describes the expected result.
 
-use crate::compose::{Stack, read, reading::Reading, script::one_line};
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
+use crate::compose::{Stack, read, read_options::Reading, script::one_line};
+use std::{collections::BTreeMap, fs, path::Path};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stacks");
 

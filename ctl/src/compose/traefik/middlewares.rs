@@ -5,7 +5,7 @@ use crate::compose::{
     secrets::Secrets,
     yaml::{Entry, Text},
 };
-use disco_model::public::PublicName;
+use disco_model::network::public::PublicName;
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 

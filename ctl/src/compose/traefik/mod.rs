@@ -10,12 +10,12 @@ mod rule;
 
 use super::{
     fields::Pair,
-    reading::Reading,
+    read_options::Reading,
     secrets::Secrets,
-    sides::{is_traefik, texts_in},
+    side_services::{is_traefik, texts_in},
     yaml::{Entry, Place},
 };
-use disco_model::public::PublicName;
+use disco_model::network::public::PublicName;
 use middlewares::{Middlewares, is_true};
 pub use router::PORT_OF_IMAGE;
 use router::{Labels, Router, check, named, value};

@@ -1,6 +1,6 @@
 //! The forms of `redirectregex` that replace the beginning of an address, like `^https?://www\.(.*)` by `https://${1}`.
 
-use disco_model::public::PublicName;
+use disco_model::network::public::PublicName;
 
 pub struct Redirect {
     /// Whether `www.` may come before `from`.

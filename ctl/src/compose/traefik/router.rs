@@ -5,7 +5,7 @@ use super::{
     rule::names_in,
 };
 use crate::compose::{fields::Pair, yaml::Place};
-use disco_model::public::PublicName;
+use disco_model::network::public::PublicName;
 use disco_script::read_service;
 use serde_json::{Value as Json, json};
 use std::{cmp::Reverse, collections::BTreeMap};

@@ -1,6 +1,6 @@
 //! Reads the rule of a router.
 
-use disco_model::public::PublicName;
+use disco_model::network::public::PublicName;
 
 /// The most routers of a service, and the most names in a rule. They are compared with each other.
 pub const ROUTES_MAX: usize = 32;

@@ -2,7 +2,7 @@
 
 use super::Modules;
 use crate::{compose::full_name, terminal::message::Failure};
-use disco_model::{project::Project, spelling::nearest};
+use disco_model::{base::spelling::nearest, projects::project::Project};
 use proto::v1;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;

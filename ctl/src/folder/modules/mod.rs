@@ -10,16 +10,16 @@ mod project;
 mod syntax;
 
 use crate::{
-    compose::{self, Stack, is_compose, reading::Reading},
+    compose,
+    compose::{Stack, is_compose, read_options::Reading},
     folder::{context::Context, guard},
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::{
-    container::Agreement,
-    limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX},
-    local_files::{FileList, LIST},
-    project::Project,
-    scope::{self, Scope},
+    base::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX},
+    projects::{project::Project, scope, scope::Scope},
+    services::container::Agreement,
+    volumes::local_files::{FileList, LIST},
 };
 use disco_script::{CALLERS_ENV, is_built_in, read_file, resolve};
 use std::{

@@ -12,7 +12,7 @@ use crate::{
     },
     terminal::{message::Failure, text::plain},
 };
-use disco_model::{ids::ClusterId, instance::parameter::SPOT};
+use disco_model::{base::ids::ClusterId, machines::instance::parameter::SPOT};
 use disco_provider::{
     AwsProvider, ProviderError,
     aws::{

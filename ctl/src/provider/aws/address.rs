@@ -2,7 +2,7 @@
 
 use super::{Notes, failed, host, provider};
 use crate::{project::Project, terminal::message::Failure};
-use disco_model::instance::parameter as shared;
+use disco_model::machines::instance::parameter as shared;
 
 /// `cluster.attach_ip()`: a public address that stays the same. The address points to the first machine until the leader reassigns it.
 pub fn attach_ip(project: &mut Project) -> Result<String, Failure> {

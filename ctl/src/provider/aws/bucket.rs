@@ -7,7 +7,7 @@ use crate::{
     terminal::{message::Failure, text::plain},
 };
 use disco_core::logic::state::ClusterBackup;
-use disco_model::backup::OLD_VERSIONS_DAYS;
+use disco_model::volumes::backup_options::OLD_VERSIONS_DAYS;
 use disco_provider::{AwsProvider, aws::parameter};
 
 /// Makes the bucket unless it exists, and lets the nodes use it. Returns lines for the user.

@@ -3,7 +3,7 @@
 
 use super::{failed, notes::Notes, of_folder};
 use crate::{folder::context::Context, project::disks::Mode, terminal::message::Failure};
-use disco_model::{open_port::OpenPort, planned::PlannedChange};
+use disco_model::{network::open_port::OpenPort, projects::plan_line::PlannedChange};
 use disco_provider::{
     AwsProvider, Drift, Provider as _, ProviderError,
     aws::{parameter, site},

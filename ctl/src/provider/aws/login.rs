@@ -19,7 +19,7 @@ use crate::{
     project::reached_at,
     terminal::message::Failure,
 };
-use disco_model::instance::InstanceSeen;
+use disco_model::machines::instance::InstanceSeen;
 use disco_provider::AwsProvider;
 use std::{path::PathBuf, time::Duration};
 

@@ -14,7 +14,7 @@ mod address;
 mod bucket;
 mod changes;
 mod end;
-mod first;
+mod first_machine;
 mod login;
 mod notes;
 mod other_machines;
@@ -30,7 +30,7 @@ use notes::Notes;
 use crate::{
     cluster::{
         client::{Roster, TimeLimits, distinct},
-        ready,
+        node_count,
     },
     folder::{
         context::{ClusterFile, Context},
@@ -44,13 +44,13 @@ use crate::{
         options::Options,
         reached_at,
     },
-    provider::revive::{self, Again},
+    provider::{revive, revive::Again},
     terminal::message::Failure,
 };
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{
-    ids::ClusterId,
-    instance::{InstanceSeen, InstanceState, parameter as shared},
+    base::ids::ClusterId,
+    machines::instance::{InstanceSeen, InstanceState, parameter as shared},
 };
 use disco_os::digest::Digest;
 use disco_provider::{
@@ -145,7 +145,7 @@ impl Site for Aws {
             return Err(failure);
         }
         take_over::if_needed(project, is_first_run).await?;
-        first::close_after_cut(project)
+        first_machine::close_after_cut(project)
     }
 
     fn is_half_removed(&self, context: &Context) -> Result<bool, Failure> {
@@ -172,7 +172,7 @@ impl Site for Aws {
     }
 
     async fn ssh_install(&self, project: &mut Project) -> Result<(), Failure> {
-        first::ssh_install(project).await
+        first_machine::ssh_install(project).await
     }
 
     fn attach_ip(&self, project: &mut Project) -> Result<String, Failure> {
@@ -279,7 +279,7 @@ impl Site for Aws {
             return Ok(None);
         }
         let notes = Notes::change(context, |notes| {
-            for (arch, name) in first::ARCHITECTURES {
+            for (arch, name) in first_machine::ARCHITECTURES {
                 if let (Some((_, sha256)), Some(digest)) = (programs.iter().find(|(of, _)| of == arch), notes.parameters.get_mut(name)) {
                     digest.clone_from(sha256);
                 }
@@ -562,8 +562,8 @@ async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> 
     let client = project.cluster_client()?;
     let configured = client.write(write_request::Op::Configure(configure)).await;
     configured.map_err(|e| e.failure("the cluster does not accept its options"))?;
-    let reply = ready::set(client, nodes).await.map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
-    let reached = ready::until_ready(client, nodes, |words| progress.line(words)).await;
+    let reply = node_count::set(client, nodes).await.map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
+    let reached = node_count::until_ready(client, nodes, |words| progress.line(words)).await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)
 }

@@ -2,7 +2,7 @@
 //! so that a repeated step asks AWS for the same resources.
 
 use crate::{folder::context::Context, terminal::message::Failure};
-use disco_model::instance::parameter as shared;
+use disco_model::machines::instance::parameter as shared;
 use disco_provider::{AwsConfig, aws::parameter};
 use serde::{Deserialize, Serialize};
 use sigv4_ec2::{Chain, Environment, SystemClock};

@@ -1,8 +1,8 @@
 //! Changes the type, the image or the disk of a running cluster's new machines.
 
-use super::{changes::sets_role, failed, first::ARCHITECTURES, notes::Notes, provider, wish, zones};
+use super::{changes::sets_role, failed, first_machine::ARCHITECTURES, notes::Notes, provider, wish, zones};
 use crate::{folder::setup, project::Project, terminal::message::Failure};
-use disco_model::instance::parameter::{SPOT, ZONES};
+use disco_model::machines::instance::parameter::{SPOT, ZONES};
 use disco_provider::aws::{parameter, site::MachineChoice};
 use proto::v1::{ConfigureRequest, write_request::Op};
 use serde_json::Value;

@@ -1,12 +1,12 @@
 //! Gives the runner of a machine a new program. Only root may do that, so `disco` logs in, with the rights of the AWS account. The cluster
 //! has no say in this: it names a machine, and that must be one of those that EC2 lists for the cluster.
 
-use super::{Notes, failed, first, login, of_folder};
+use super::{Notes, failed, first_machine, login, of_folder};
 use crate::{
     folder::{context::Context, programs::Program},
     terminal::message::Failure,
 };
-use disco_model::instance::{InstanceSeen, InstanceState};
+use disco_model::machines::instance::{InstanceSeen, InstanceState};
 use disco_os::digest::Digest;
 use disco_provider::{AwsProvider, Provider as _, aws::parameter};
 use proto::v1;
@@ -44,6 +44,6 @@ fn open(context: &Context, node: &v1::Node) -> Result<Opened, Failure> {
     let (Some(instance), Some(group)) = (instance, notes.parameters.get(parameter::GROUP).cloned()) else {
         return Err(Failure::negative("the cluster has no such running instance at AWS"));
     };
-    let from = first::open_silently(&aws, &notes, &group)?;
+    let from = first_machine::open_silently(&aws, &notes, &group)?;
     Ok(Opened { aws, notes, instance, group, from })
 }

@@ -4,13 +4,13 @@
 //! launch parameters. While it is set, `disco bootstrap` only continues the takeover, so it never launches a first machine for a cluster
 //! that exists.
 
-use super::{Notes, callers, failed, first, login, provider, start};
+use super::{Notes, callers, failed, first_machine, login, provider, start};
 use crate::{
     folder::context::ClusterFile,
     project::{Project, admission, reached_at, take_over::Stranger},
     terminal::{message::Failure, text::plain},
 };
-use disco_model::{ids::ClusterId, instance::InstanceState};
+use disco_model::{base::ids::ClusterId, machines::instance::InstanceState};
 use disco_provider::{AwsProvider, aws::parameter};
 use std::time::Duration;
 
@@ -89,7 +89,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
     let notes = Notes::change(&project.context, |notes| drop(notes.parameters.insert(parameter::GROUP.into(), group.id.clone())))?;
     aws.open_port(&group.id, &callers(&aws, &notes)?).map_err(failed("cannot open the nodes' port"))?;
     let admitted = if project.client()?.is_none() { get_certificate(project, &aws, &notes, &group.id).await } else { Ok(()) };
-    first::close_after(project, &group.id, admitted)?;
+    first_machine::close_after(project, &group.id, admitted)?;
 
     project.kind()?.revive(project).await?;
     let status = project.status_if_any().await?.expect("the folder has a certificate");
@@ -118,7 +118,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
 }
 
 async fn get_certificate(project: &mut Project, aws: &AwsProvider, notes: &Notes, group: &str) -> Result<(), Failure> {
-    first::open(project, aws, notes, group, "this folder gets a certificate")?;
+    first_machine::open(project, aws, notes, group, "this folder gets a certificate")?;
     let outcome = ask_running(project, aws).await;
     let stopped: Vec<_> = project.seen()?.into_iter().filter(|seen| seen.state != InstanceState::Running).collect();
     if outcome.is_ok() || stopped.is_empty() {

@@ -16,7 +16,7 @@ use crate::{
     },
     terminal::{message::Failure, out::now_ms},
 };
-use disco_model::{ids::ClusterId, node::PORT};
+use disco_model::{base::ids::ClusterId, cluster::node::PORT};
 use proto::Spawner;
 use std::{
     io::{self, ErrorKind},

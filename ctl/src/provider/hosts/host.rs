@@ -12,7 +12,7 @@ use crate::{
     },
     terminal::message::Failure,
 };
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use proto::v1;
 use std::time::Duration;
 

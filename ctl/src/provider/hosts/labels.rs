@@ -10,7 +10,7 @@ use crate::{
     },
     terminal::message::Failure,
 };
-use disco_model::limits::{LABELS_MAX, NAME_BYTES_MAX};
+use disco_model::base::limits::{LABELS_MAX, NAME_BYTES_MAX};
 use disco_provider::unit;
 use proto::v1;
 use std::time::Instant;

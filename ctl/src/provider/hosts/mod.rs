@@ -4,11 +4,11 @@
 //! checks what is installed on the hosts. As a result, an interrupted bootstrap resumes where it stopped, and a host that lost its disk
 //! gets a new node.
 
+mod address_change;
 mod examine;
-mod existing;
+mod existing_nodes;
 mod host;
 mod labels;
-mod moved;
 mod scale;
 
 use crate::{
@@ -29,7 +29,7 @@ use crate::{
     },
     terminal::message::Failure,
 };
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use disco_os::digest::Digest;
 use disco_provider::{
     HostsProvider, Provider,
@@ -177,7 +177,7 @@ async fn install_first(project: &mut Project) -> Result<(), Failure> {
     let first = first_of(&Inventory::read(&project.context)?)?;
     // This folder has no certificate. Either there is no cluster yet, or the certificate or the folder was lost. Look at the hosts to find
     // out which.
-    if existing::readmit(project).await? {
+    if existing_nodes::readmit(project).await? {
         return Ok(());
     }
     let (cluster, name) = cluster_of(project)?;
@@ -223,8 +223,8 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
                 return Ok(());
             }
             ownership::check_owner(entry, &visit.found, cluster)?;
-            match moved::unlisted_address(&listed, &visit) {
-                Some(address) => moved::follow(project, &visit, &address, &listed).await,
+            match address_change::unlisted_address(&listed, &visit) {
+                Some(address) => address_change::follow(project, &visit, &address, &listed).await,
                 None => install(project, entry, &visit.machine, &visit.found, None).await,
             }
         };

@@ -1,14 +1,14 @@
 //! Changes the number of nodes on listed hosts: nodes are installed on new hosts and join with a token, and surplus nodes are removed.
 
 use super::{
-    examine,
+    address_change, examine,
     host::{Visit, cluster_of, look, print_result, touch, uninstall, visit},
-    moved, ssh_install,
+    ssh_install,
 };
 use crate::{
     cluster::{
         client::{CallError, Roster, mismatched},
-        ready,
+        node_count,
         status_watch::StatusWatch,
     },
     install::machine::{Found, Installed, Machine},
@@ -19,7 +19,7 @@ use crate::{
     },
     terminal::message::Failure,
 };
-use disco_model::node::{PORT, TaskUsers, UNREACHABLE};
+use disco_model::cluster::node::{PORT, TaskUsers, UNREACHABLE};
 use disco_provider::unit::{Beginning, NodeConfig, Table};
 use proto::v1::{self, write_reply, write_request};
 use std::time::Instant;
@@ -45,7 +45,7 @@ pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32)
         configured.map_err(|e| first_call_failure(e, "the cluster does not accept its options"))?;
     }
     let refused = format!("cannot scale to {nodes}");
-    let reply = ready::set(client, nodes).await.map_err(|e| first_call_failure(e, &refused))?;
+    let reply = node_count::set(client, nodes).await.map_err(|e| first_call_failure(e, &refused))?;
     let (wanted, surplus) = listed.split_at(nodes as usize);
     ensure(project, wanted).await?;
     super::labels::give(project, wanted).await?;
@@ -55,7 +55,7 @@ pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32)
         dismiss(project, entry).await?;
     }
     let progress = project.progress;
-    let reached = ready::until_ready(project.cluster_client()?, nodes, |words| progress.line(words)).await;
+    let reached = node_count::until_ready(project.cluster_client()?, nodes, |words| progress.line(words)).await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)
 }
@@ -91,7 +91,7 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
     for visit in visits {
         let begun = async {
             let visit = visit.await?;
-            match moved::former_address(&status(project).await?.nodes, &listed, &visit)? {
+            match address_change::former_address(&status(project).await?.nodes, &listed, &visit)? {
                 Some(address) => moves.push((visit, address)),
                 None => installs.push(begin(project, visit).await?),
             }
@@ -115,7 +115,7 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
     }
     // Change the addresses one at a time, because each of these nodes restarts and may be a manager.
     for (visit, address) in moves {
-        let followed = moved::follow(project, &visit, &address, &[]).await;
+        let followed = address_change::follow(project, &visit, &address, &[]).await;
         failures.extend(if followed.is_ok() { joined(project, &visit.entry, &visit.machine).await.err() } else { followed.err() });
     }
     if failures.is_empty() {
@@ -260,7 +260,7 @@ async fn is_member(project: &mut Project, entry: &Entry, found: &Found) -> Resul
 
 async fn seeds(project: &mut Project) -> Result<Vec<String>, Failure> {
     let mut seeds = Roster::of(&status(project).await?).addresses;
-    seeds.truncate(disco_model::limits::SEEDS_MAX);
+    seeds.truncate(disco_model::base::limits::SEEDS_MAX);
     Ok(seeds)
 }
 

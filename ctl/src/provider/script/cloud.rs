@@ -8,7 +8,7 @@ use crate::{
     project::options::Options,
     terminal::{message::Failure, text::plain},
 };
-use disco_model::{ids::ClusterId, instance::InstanceSeen, open_port::OpenPort};
+use disco_model::{base::ids::ClusterId, machines::instance::InstanceSeen, network::open_port::OpenPort};
 use disco_provider::{Provider as _, script::ScriptProvider};
 use disco_script::{ProviderModule, ProviderScript, read_file, resolve};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -182,7 +182,7 @@ impl Cloud {
 
     /// Makes the firewall let in what these notes say, and nothing else.
     pub fn set_firewall(&self, notes: &Notes) -> Result<(), Failure> {
-        let own = [disco_model::node::PORT].into_iter().chain(notes.has_ssh.then_some(SSH));
+        let own = [disco_model::cluster::node::PORT].into_iter().chain(notes.has_ssh.then_some(SSH));
         let own = own.map(|port| json!({ "port": port, "protocol": "tcp", "from": notes.callers }));
         let public = notes.open_ports().map(
             |OpenPort { port, udp }| json!({ "port": port, "protocol": if udp { "udp" } else { "tcp" }, "from": ["0.0.0.0/0", "::/0"] }),

@@ -4,13 +4,13 @@
 //! script, `offer` checks a wish before it costs money, and `first` makes the first node.
 
 mod cloud;
-mod first;
+mod first_machine;
 mod offer;
 
 use crate::{
     cluster::{
         client::{Roster, distinct},
-        ready,
+        node_count,
     },
     folder::{
         context::{ClusterFile, Context},
@@ -25,7 +25,8 @@ use crate::{
     },
     provider::{
         aws::preconditions::{can_log_in, key_pair},
-        revive::{self, Again},
+        revive,
+        revive::Again,
     },
     terminal::{
         message::Failure,
@@ -34,11 +35,10 @@ use crate::{
 };
 use cloud::{Cloud, Notes};
 use disco_model::{
-    ids::ClusterId,
-    instance::{InstanceSeen, InstanceState},
-    open_port::OpenPort,
-    planned::PlannedChange,
-    secret,
+    base::ids::ClusterId,
+    machines::instance::{InstanceSeen, InstanceState},
+    network::open_port::OpenPort,
+    projects::{plan_line::PlannedChange, secret},
 };
 use disco_os::digest::Digest;
 use disco_provider::Provider;
@@ -104,11 +104,11 @@ impl Site for Script {
         if project.client()?.is_none() {
             return Ok(());
         }
-        first::let_us_in(project)?;
+        first_machine::let_us_in(project)?;
         if !project.settled()?.journal.is_unfinished(SSH_INSTALL) {
             return Ok(());
         }
-        let closed = first::close_ssh(project);
+        let closed = first_machine::close_ssh(project);
         project.end(SSH_INSTALL, closed, |()| String::new())
     }
 
@@ -136,7 +136,7 @@ impl Site for Script {
 
     async fn start_instance(&self, project: &mut Project, args: &Value) -> Result<Value, Failure> {
         project.begin("start_instance")?;
-        let outcome = first::start(project, args).await;
+        let outcome = first_machine::start(project, args).await;
         let seen = project.end("start_instance", outcome, |seen| seen.id.clone())?;
         let address = reached_at(seen.clone());
         Ok(json!({ "id": seen.id, "address": host_of(&address), "private_address": host_of(&seen.address), "state": seen.state.as_str() }))
@@ -144,7 +144,7 @@ impl Site for Script {
 
     async fn ssh_install(&self, project: &mut Project) -> Result<(), Failure> {
         project.begin(SSH_INSTALL)?;
-        let outcome = first::ssh_install(project).await;
+        let outcome = first_machine::ssh_install(project).await;
         project.end(SSH_INSTALL, outcome, |()| String::new())
     }
 
@@ -169,11 +169,11 @@ impl Site for Script {
 
     fn wants_other_machines(&self, context: &Context, options: &Options, wish: &Value) -> bool {
         let notes = Notes::read(context).and_then(|notes| notes.with(context, options));
-        notes.is_ok_and(|notes| notes.asked.as_ref().is_some_and(|before| *before != first::asked(&notes, wish)))
+        notes.is_ok_and(|notes| notes.asked.as_ref().is_some_and(|before| *before != first_machine::asked(&notes, wish)))
     }
 
     async fn change_machines(&self, project: &mut Project, _: &Options, wish: &Value) -> Result<(), Failure> {
-        if first::choose_again(project, wish)? {
+        if first_machine::choose_again(project, wish)? {
             hand_over(project, None).await?;
             let price = self.price(&project.context, 1).map(|price| format!(", each for {price}")).unwrap_or_default();
             project.progress.line(format!("new machines are as client.js asks{price}; {}", super::REPLACE));
@@ -237,7 +237,7 @@ impl Site for Script {
         let key = match intent.key_pair.as_ref().map(|(private, public)| key_pair(context, private, public)) {
             Some(Ok((private, public))) => can_log_in(&private, &public).await,
             Some(Err(failure)) => Err(failure),
-            None if buys => Err(first::no_key()),
+            None if buys => Err(first_machine::no_key()),
             None => Ok(()),
         };
         let mut findings = Vec::from_iter(key.err().map(|failure| Finding::stop("ssh_key", failure)));
@@ -363,7 +363,7 @@ async fn hand_over(project: &mut Project, options: Option<&Options>) -> Result<(
     if takes_secrets {
         let value = serde_json::to_vec(&cloud.module).expect("its keys are strings");
         let set = Change::SecretSet(v1::SecretSet { name: secret::PROVIDER.into(), value });
-        let sent = client.change(&disco_model::project::Project::FIRST, set).await;
+        let sent = client.change(&disco_model::projects::project::Project::FIRST, set).await;
         sent.map_err(|e| e.failure("the cluster does not accept the provider's script"))?;
     }
     Ok(())
@@ -373,15 +373,15 @@ async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> 
     hand_over(project, options).await?;
     let progress = project.progress;
     let client = project.cluster_client()?;
-    let reply = ready::set(client, nodes).await.map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
-    let reached = ready::until_ready(client, nodes, |words| progress.line(words)).await;
+    let reply = node_count::set(client, nodes).await.map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
+    let reached = node_count::until_ready(client, nodes, |words| progress.line(words)).await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)
 }
 
 async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<(), Failure> {
     for seen in round {
-        first::until_running(project, &seen.id).await?;
+        first_machine::until_running(project, &seen.id).await?;
         project.progress.line(format!("instance {} runs again", seen.id));
     }
     project.forget_client();

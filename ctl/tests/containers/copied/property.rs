@@ -4,7 +4,7 @@
 //! Each round has every step once, in an order from `DISCO_SEED`. `DISCO_ROUNDS` sets the number of rounds.
 
 use crate::copied::{SCRIPT, SOON, folder_of, noise, volumes};
-use disco_model::codec::fingerprint;
+use disco_model::base::codec::fingerprint;
 use serde_json::Value;
 use std::{
     collections::BTreeMap,

@@ -2,8 +2,8 @@
 
 use crate::logic::state::State;
 use disco_model::{
-    copies::{Keeper, Repository},
-    limits::VOLUME_KEPT_MS,
+    base::limits::VOLUME_KEPT_MS,
+    volumes::copies::{Keeper, Repository},
 };
 
 impl State {

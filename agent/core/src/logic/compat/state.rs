@@ -1,7 +1,10 @@
 //! Keeps the state as earlier releases compute it until the upgrade is finished, and converts it then.
 
 use crate::logic::{kinds, state::State, token};
-use disco_model::{admin::Admins, limits::ADMIN_CERTIFICATE_TTL_MS, node::Role};
+use disco_model::{
+    base::limits::ADMIN_CERTIFICATE_TTL_MS,
+    cluster::{admin::Admins, node::Role},
+};
 use std::collections::BTreeSet;
 
 impl State {

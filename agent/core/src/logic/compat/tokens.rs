@@ -3,9 +3,11 @@
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
-    node::NodeRecord,
+    cluster::{
+        node::NodeRecord,
+        token::{ShownToken, TokenKey},
+    },
     query::Answer,
-    token::{ShownToken, TokenKey},
 };
 
 /// Whether the request contained the token itself, although the cluster no longer has nodes that need this.

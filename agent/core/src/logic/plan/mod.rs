@@ -3,83 +3,40 @@
 //! Every plan is derived again from the replicated state and this leader's observations, so a new leader continues where the last one
 //! stopped. The plan stores nothing itself. A decision exists only as a command in the log or as a call that is in progress.
 
-mod address;
-mod advice;
-mod attachment;
-mod backups;
-mod borders;
-mod certificates;
-mod changes;
-mod conditions;
-mod copies;
-mod departures;
-mod disk_calls;
-mod disks;
-mod dns;
-mod dns_records;
-mod failed_starts;
-mod first_project;
-mod gauges;
-mod host_paths;
-mod images;
-mod instances;
-mod interruptions;
-mod joiners;
-mod kept_data;
-mod launches;
-mod liveness;
-mod losses;
+pub mod cluster;
 mod machines;
-mod members;
-mod migrations;
-mod minimum;
-mod moves;
-mod node_range;
-mod observed;
-mod pace;
+mod network;
+mod observations;
 mod peak;
-pub mod placement;
-mod pruning;
-mod reach;
-mod reached;
-mod replica_range;
-mod room;
-mod schedules;
-pub mod score;
-mod service_problems;
-mod services;
-mod single;
-mod spare;
-mod spreading;
-mod standbys;
-mod standing;
-mod tries;
-mod uncopied;
-mod upgrade;
-mod users;
+mod projects;
+mod retries;
+pub mod services;
 mod volumes;
 
-pub(crate) use address::provider_view;
-pub(crate) use backups::period_begin;
-pub(crate) use borders::{dead_links, not_restored, on_volunteers, unprotected_ports};
-pub(crate) use certificates::order_failed;
-pub use certificates::{CertificateStep, renewal_ms};
-pub use changes::changes;
-pub use disks::DISK_SLOW_MS;
-pub use first_project::check_first_project;
-pub(crate) use interruptions::interruptions;
-pub use members::{can_change_role, nobody_stays};
-pub use observed::{CallKey, Found, Known, Observed};
-pub use pace::Pace;
-pub use reach::unreachable;
-pub use reached::{Attempt, Reach};
-pub(crate) use room::next_step as next_room_step;
-pub use services::{Unplaced, unplaced};
-pub(crate) use spreading::notes as spreading_notes;
-pub use uncopied::notes as copies_notes;
-pub(crate) use upgrade::note as upgrade_note;
-pub use upgrade::{kinds_known, kinds_to_allow};
-pub use users::{note as users_note, user_changes};
+pub(crate) use cluster::upgrade::note as upgrade_note;
+pub use cluster::{
+    reachability::{Attempt, Reach},
+    unreachable_nodes::unreachable,
+    upgrade::{kinds_known, kinds_to_allow},
+    voters::{can_change_role, nobody_stays},
+};
+pub use machines::provider_polling::Pace;
+pub use network::certificates::{CertificateStep, renewal_ms};
+pub(crate) use network::{certificates::order_failed, public_address::provider_view};
+pub use observations::{CallKey, Found, Known, Observed};
+pub use projects::{
+    changes::changes,
+    first_project::check_first_project,
+    users::{note as users_note, user_changes},
+};
+pub(crate) use projects::{
+    exposure::{dead_links, not_restored, on_volunteers, unprotected_ports},
+    interruptions::interruptions,
+};
+pub(crate) use services::rebalance::notes as spreading_notes;
+pub use services::rollout::{Unplaced, unplaced};
+pub use volumes::{backup_problems::notes as copies_notes, disks::DISK_SLOW_MS};
+pub(crate) use volumes::{backup_schedule::period_begin, disk_space::next_step as next_room_step};
 
 use super::{
     clock::ClusterClock,
@@ -88,13 +45,15 @@ use super::{
 };
 use core::net::IpAddr;
 use disco_model::{
-    certificate::CertificateAuthority,
+    base::ids::{MemberId, NodeId, Now, OperationId},
+    cluster::{
+        condition::Condition,
+        node::{NodeRecord, NodeState},
+    },
     command::Command,
-    condition::Condition,
-    disk::{DiskCall, DiskOrder},
-    ids::{MemberId, NodeId, Now, OperationId},
-    node::{NodeRecord, NodeState},
+    network::certificate::CertificateAuthority,
     problem::Problem,
+    volumes::disk::{DiskCall, DiskOrder},
 };
 
 /// The leader's input for planning.
@@ -235,24 +194,24 @@ impl Call {
 /// Returns all decisions that are due now, in the order in which they must be carried out.
 pub fn decide(input: &PlanInput) -> Vec<Decision> {
     let mut decisions = Vec::new();
-    liveness::decide(input, &mut decisions);
+    cluster::liveness::decide(input, &mut decisions);
     // The choice of machines to end depends on which nodes are alive. So if the state of a node has changed, just record the change, and
     // leave decisions about machines to the next plan.
     let has_news = !decisions.is_empty();
-    minimum::decide(input, &mut decisions);
-    reach::decide(input, &mut decisions);
-    joiners::decide(input, &mut decisions);
-    members::decide(input, &mut decisions);
+    cluster::min_nodes::decide(input, &mut decisions);
+    cluster::unreachable_nodes::decide(input, &mut decisions);
+    cluster::joiners::decide(input, &mut decisions);
+    cluster::voters::decide(input, &mut decisions);
     if input.has_provider {
-        instances::decide(input, &mut decisions);
-        address::decide(input, &mut decisions);
+        machines::instances::decide(input, &mut decisions);
+        network::public_address::decide(input, &mut decisions);
         if !has_news {
-            machines::decide(input, &mut decisions);
+            machines::node_count::decide(input, &mut decisions);
         }
     }
-    let unplaced = services::decide(input, &mut decisions);
-    host_paths::decide(input, unplaced.keys(), &mut decisions);
-    replica_range::decide(input, &mut decisions);
+    let unplaced = services::rollout::decide(input, &mut decisions);
+    volumes::host_paths::decide(input, unplaced.keys(), &mut decisions);
+    services::replica_range::decide(input, &mut decisions);
     // These decisions change the room on the nodes, so the next plan judges it.
     let takes_room = |decision: &Decision| {
         matches!(
@@ -267,24 +226,24 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
         )
     };
     if !has_news && !decisions.iter().any(takes_room) {
-        node_range::decide(input, &unplaced, &mut decisions);
+        machines::node_range::decide(input, &unplaced, &mut decisions);
     }
-    disks::decide(input, &mut decisions);
-    images::decide(input, &mut decisions);
-    room::decide(input, &mut decisions);
-    volumes::decide(input, &mut decisions);
-    backups::decide(input, &mut decisions);
-    losses::decide(input, &mut decisions);
-    standbys::decide(input, &mut decisions);
-    moves::decide(input, &mut decisions);
-    copies::decide(input, &mut decisions);
-    certificates::decide(input, &mut decisions);
-    dns::decide(input, &mut decisions);
-    upgrade::decide(input, &mut decisions);
+    volumes::disks::decide(input, &mut decisions);
+    services::images::decide(input, &mut decisions);
+    volumes::disk_space::decide(input, &mut decisions);
+    volumes::trash::decide(input, &mut decisions);
+    volumes::backup_schedule::decide(input, &mut decisions);
+    volumes::on_loss::decide(input, &mut decisions);
+    volumes::standbys::decide(input, &mut decisions);
+    volumes::moves::decide(input, &mut decisions);
+    volumes::copies::decide(input, &mut decisions);
+    network::certificates::decide(input, &mut decisions);
+    network::dns::decide(input, &mut decisions);
+    cluster::upgrade::decide(input, &mut decisions);
     decisions
 }
 
-pub use liveness::silent_machines;
+pub use cluster::liveness::silent_machines;
 
 /// Lists the ways in which the cluster differs from its desired state. `unplaced` is the result of `unplaced(input)`.
 pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
@@ -293,28 +252,28 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         let kept_because = input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());
         // A full disk may have ended only the daemon. Its services would go on writing, so a restore is no way out.
         let is_full = input.observed.conditions.of(node.id).iter().any(Condition::is_system_disk_full);
-        let (copied_volume, copy_age_ms) = losses::way_out(input, node.id).filter(|_| !is_full).unzip();
+        let (copied_volume, copy_age_ms) = volumes::on_loss::way_out(input, node.id).filter(|_| !is_full).unzip();
         problems.push(Problem::NodeLost { node: node.name.clone(), why: node.reason.clone(), copied_volume, copy_age_ms, kept_because });
     }
     problems.extend(input.observed.conditions.problems(input.state));
     problems.extend(input.observed.failed_starts.problems(input.state));
     problems.extend(input.state.dropped_writes());
-    reach::problems(input, &mut problems);
+    cluster::unreachable_nodes::problems(input, &mut problems);
     problems.extend(input.state.address_problems());
-    upgrade::problems(input, &mut problems);
-    instances::problems(input, &mut problems);
-    problems.extend(address::problem(input));
-    problems.extend(minimum::problem(input));
+    cluster::upgrade::problems(input, &mut problems);
+    machines::instances::problems(input, &mut problems);
+    problems.extend(network::public_address::problem(input));
+    problems.extend(cluster::min_nodes::problem(input));
     if let Some(rotation) = &input.state.rotation {
         problems.push(Problem::CaRotating { stage: rotation.stage.as_str().into(), waits_for: input.state.ca_waits_for() });
     }
-    service_problems::problems(input, unplaced, &mut problems);
-    replica_range::problems(input, &mut problems);
-    problems.extend(node_range::problem(input, unplaced));
-    disks::problems(input, &mut problems);
-    uncopied::problems(input, &mut problems);
-    certificates::problems(input, &mut problems);
-    dns::problems(input, &mut problems);
+    services::problems::problems(input, unplaced, &mut problems);
+    services::replica_range::problems(input, &mut problems);
+    problems.extend(machines::node_range::problem(input, unplaced));
+    volumes::disks::problems(input, &mut problems);
+    volumes::backup_problems::problems(input, &mut problems);
+    network::certificates::problems(input, &mut problems);
+    network::dns::problems(input, &mut problems);
     for project in input.state.projects() {
         let error = input.state.script_of(project).map_or("", |script| script.error.as_str());
         if let Some(first) = error.lines().next() {
@@ -322,14 +281,14 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         }
     }
     if input.has_provider {
-        problems.extend(machines::problem(input));
+        problems.extend(machines::node_count::problem(input));
     }
     problems
 }
 
 /// What the status says about tasks and nodes that follow the load.
 pub(crate) fn load_notes(input: &PlanInput) -> Vec<String> {
-    replica_range::notes(input).chain(node_range::note(input)).collect()
+    services::replica_range::notes(input).chain(machines::node_range::note(input)).collect()
 }
 
 impl PlanInput<'_> {

@@ -1,7 +1,10 @@
 //! Checks messages from peers before raft-rs gets them: raft-rs trusts its peers and panics on an invalid message.
 
 use super::{Consensus, codec::decode};
-use disco_model::{ids::MemberId, io::Batch, limits::RAFT_MESSAGE_BYTES_MAX};
+use disco_model::{
+    base::{ids::MemberId, limits::RAFT_MESSAGE_BYTES_MAX},
+    io::Batch,
+};
 use raft::eraftpb::{Message, MessageType};
 use std::sync::Arc;
 

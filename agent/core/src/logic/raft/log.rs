@@ -3,7 +3,7 @@
 //! The on-disk store is read only at startup, so the log must also be in memory. Compaction limits its size (`limits::LOG_BYTES_MAX`). A
 //! peer that needs older entries gets the snapshot instead.
 
-use disco_model::limits::LOG_ENTRIES_KEPT;
+use disco_model::base::limits::LOG_ENTRIES_KEPT;
 use raft::{
     GetEntriesContext, RaftState, Storage, StorageError,
     eraftpb::{ConfState, Entry, HardState, Snapshot},

@@ -1,6 +1,6 @@
 //! The Raft group's membership and changes to it, without raft-rs types.
 
-use disco_model::ids::MemberId;
+use disco_model::base::ids::MemberId;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 
 /// The group's membership as this member has applied it, sorted.

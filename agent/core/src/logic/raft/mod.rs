@@ -18,7 +18,7 @@ pub use promises::Supported;
 
 use codec::{decode, encode};
 use disco_model::{
-    ids::MemberId,
+    base::ids::MemberId,
     io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
 };
 use log::MemoryLog;

@@ -5,7 +5,7 @@
 
 use super::Consensus;
 use disco_model::{
-    ids::MemberId,
+    base::ids::MemberId,
     query::{LogFacts, LogPosition},
 };
 use raft::{

@@ -5,7 +5,7 @@
 
 use super::{Consensus, Outgoing, codec::encode, snapshot_meta};
 use disco_model::{
-    ids::MemberId,
+    base::ids::MemberId,
     io::{Batch, Seat, SnapshotRecord},
     query::LogPosition,
 };

@@ -1,7 +1,7 @@
 //! Read-only access to the data of raft-rs.
 
 use super::{Consensus, Membership};
-use disco_model::{ids::MemberId, limits::TICK_MS};
+use disco_model::base::{ids::MemberId, limits::TICK_MS};
 use raft::{GetEntriesContext, ProgressState, StateRole, eraftpb::EntryType};
 
 impl Consensus {

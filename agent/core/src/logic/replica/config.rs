@@ -5,21 +5,25 @@ use crate::logic::{
     state::{Outcome, State},
 };
 use disco_model::{
-    certificate::CertificateAuthority,
-    codec,
-    codec::DecodeError,
-    command::{KINDS_KNOWN, Proposal},
-    deploy::Source,
-    ids::{ClusterId, NodeId},
-    io::Keyring,
-    limits::{
-        ALONE_AFTER_MS, ANSWERS_KEPT_MS, JOIN_EXPIRES_AFTER_MS, LOST_AFTER_MS, NOTICE_AFTER_MS, OLDER_PROGRAMS_MS, ORDER_WAITS_MS,
-        SET_BACK_AFTER_MS, SWAP_AFTER_MS,
+    base::{
+        codec,
+        codec::DecodeError,
+        ids::{ClusterId, NodeId},
+        limits::{
+            ALONE_AFTER_MS, ANSWERS_KEPT_MS, JOIN_EXPIRES_AFTER_MS, LOST_AFTER_MS, NOTICE_AFTER_MS, OLDER_PROGRAMS_MS, ORDER_WAITS_MS,
+            SET_BACK_AFTER_MS, SWAP_AFTER_MS,
+        },
     },
-    node::{OnStop, TaskUsers},
+    cluster::{
+        node::{OnStop, TaskUsers},
+        token::TokenRecord,
+    },
+    command::{KINDS_KNOWN, Proposal},
+    io::Keyring,
+    network::certificate::CertificateAuthority,
+    projects::deploy::Source,
     query::ManagerAddress,
-    task::Orders,
-    token::TokenRecord,
+    services::task::Orders,
 };
 use std::collections::BTreeMap;
 
@@ -71,7 +75,7 @@ pub struct Config {
     pub task_users: TaskUsers,
     /// The kernel's memory controller is off.
     pub lacks_memory_controller: bool,
-    pub offer: disco_model::share::Offer,
+    pub offer: disco_model::cluster::share::Offer,
     /// The rule of the machine's time zone (see `Zone::parse`). An empty rule means UTC.
     pub time_zone: String,
     /// See `NodeRecord::architecture`.

@@ -5,78 +5,48 @@
 //!
 //! Each part is a struct that works with what it is given: the state, the time, and the outbox. `Replica` has the functions that join
 //! parts.
-//! - `outbox.rs`, `applied.rs`: the effects that wait for the drivers; how far the log is applied, and its compaction
-//! - `seat.rs`: this node's seat, its membership in the Raft group
+//! - `outbox.rs`, `applied_log.rs`: the effects that wait for the drivers; how far the log is applied, and its compaction
+//! - `cluster/seat.rs`: this node's seat, its membership in the Raft group
 //! - `requests.rs`: client requests, writes
-//! - `propose.rs`: commands become log entries
-//! - `joining.rs`: joins by token
+//! - `proposals.rs`: commands become log entries
+//! - `cluster/join.rs`: joins by token
 //! - `reads.rs`, `views.rs`: linearizable reads, and the answers to queries
-//! - `leading.rs`, `launch.rs`: the leader's work; its requests to launch machines
+//! - `leader.rs`, `machines/launch.rs`: the leader's work; its requests to launch machines
 //! - `reports.rs`: reports from other nodes
-//! - `contact.rs`: reports that this node sends when it does not hear from a leader
-//! - `moved.rs`: new addresses of managers while no node leads
-//! - `returning.rs`, `old_data.rs`, `doubled.rs`: data folders that are old copies, or are in use on two machines
-//! - `comparing.rs`, `digests.rs`, `verdicts.rs`: managers whose states differ
-//! - `stranded.rs`: nodes that know none of the present managers
-//! - `tasks.rs`, `hidden.rs`: this node's own tasks; links for nodes that the leader cannot connect to
-//! - `leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
+//! - `cluster/contact.rs`: reports that this node sends when it does not hear from a leader
+//! - `cluster/manager_addresses.rs`: new addresses of managers while no node leads
+//! - `cluster/stale_members.rs`, `cluster/old_data.rs`, `cluster/duplicate_nodes.rs`: data folders that are old copies, or are in use on two machines
+//! - `cluster/state_comparison.rs`, `cluster/digests.rs`, `cluster/state_mismatches.rs`: managers whose states differ
+//! - `cluster/stranded_nodes.rs`: nodes that know none of the present managers
+//! - `services/tasks.rs`, `network/hidden_nodes.rs`: this node's own tasks; links for nodes that the leader cannot connect to
+//! - `volumes/leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
 //! - `scripting/`: which script hook runs when
-//! - `notify.rs`: posts problems to an address outside the cluster
-//! - `recovery.rs`, `backup.rs`, `shutdown.rs`: continuing after the loss of the majority; the cluster's own backup; SIGTERM
-//! - `rotation.rs`: replacing the CA
-//! - `access.rs`: which certificates the drivers accept
-//! - `time.rs`, `disk.rs`: the cluster's time and wrong clocks; slow disks
-//! - `conditions.rs`: what the nodes find when they test themselves
-//! - `secrets.rs`: encrypts secrets, and decrypts those that a node needs
-//! - `images.rs`, `certificates.rs`, `dns.rs`: images that nodes get from each other; certificates and DNS records for public names
+//! - `notices.rs`: posts problems to an address outside the cluster
+//! - `cluster/recovery.rs`, `cluster/backup.rs`, `cluster/shutdown.rs`: continuing after the loss of the majority; the cluster's own backup; SIGTERM
+//! - `cluster/ca_rotation.rs`: replacing the CA
+//! - `cluster/access.rs`: which certificates the drivers accept
+//! - `cluster/time.rs`, `cluster/slow_storage.rs`: the cluster's time and wrong clocks; slow disks
+//! - `cluster/conditions.rs`: what the nodes find when they test themselves
+//! - `projects/secrets.rs`: encrypts secrets, and decrypts those that a node needs
+//! - `services/images.rs`, `network/certificates.rs`, `network/dns.rs`: images that nodes get from each other; certificates and DNS records for public names
 
-mod access;
-mod applied;
-mod backup;
-mod certificates;
-mod comparing;
-mod conditions;
+mod applied_log;
+mod cluster;
 mod config;
-mod contact;
-mod copies;
-mod description;
-mod digests;
-mod disk;
-mod disks;
-mod dns;
-mod doubled;
-mod hidden;
-mod images;
-mod joining;
-mod launch;
-mod leading;
-mod leases;
-mod moved;
-mod network_limits;
-mod notify;
-mod old_data;
+mod leader;
+mod machines;
+mod network;
+mod notices;
 mod outbox;
-mod own_seat;
-mod passes;
-mod propose;
-mod pruning;
+mod projects;
+mod proposals;
 mod reads;
-mod recovery;
+mod reported_list;
 mod reports;
 mod requests;
-mod returning;
-mod rotation;
-mod scripting;
-mod sealed;
-mod seat;
-mod secrets;
-mod shutdown;
-mod stranded;
-mod tasks;
-mod time;
-mod told_list;
-mod verdicts;
+mod services;
 mod views;
+mod volumes;
 
 use super::{
     clock::ClusterClock,
@@ -84,35 +54,29 @@ use super::{
     raft::{Consensus, Content, Output, RaftError, originate},
     state::State,
 };
-use access::Trust;
-use applied::Applied;
-use comparing::Comparing;
+use applied_log::Applied;
+use cluster::{
+    access::Trust, ca_rotation::KeyDistribution, contact::Contact, duplicate_nodes::Processes, manager_addresses::Moved, own_seat::OwnSeat,
+    shutdown::Stopping, slow_storage::Disks, stale_members::Returning, state_comparison::Comparing, stranded_nodes::Stranded, time::Time,
+};
 pub use config::{Build, Config, Genesis, Timings};
-use contact::Contact;
 use disco_model::{
-    codec::DecodeError,
+    base::{
+        codec::DecodeError,
+        ids::{MemberId, Now},
+    },
     command::Joiner,
-    ids::{MemberId, Now},
     io::{Effect, Input, Level, Restored},
     query::Request,
 };
-use disk::Disks;
-use doubled::Processes;
-use leading::Leading;
-use moved::Moved;
-use notify::Outage;
+use leader::Leading;
+use notices::Outage;
 use outbox::Outbox;
-use own_seat::OwnSeat;
+use projects::scripting::Scripting;
 use reads::Reads;
 use requests::Writes;
-use returning::Returning;
-use rotation::KeyDistribution;
-use scripting::Scripting;
-use shutdown::Stopping;
+use services::tasks::Tasks;
 use std::sync::Arc;
-use stranded::Stranded;
-use tasks::Tasks;
-use time::Time;
 
 /// The hint for a node whose program is too old to read its log.
 const OLD_PROGRAM_HINT: &str = "a newer release may have written it: install the release that the other nodes run";

@@ -1,7 +1,7 @@
 //! The effects that the drivers have not taken yet. Every part of the replica acts on the outside world through this queue.
 
 use disco_model::{
-    ids::Ticket,
+    base::ids::Ticket,
     io::{Effect, Level},
     query::Answer,
 };

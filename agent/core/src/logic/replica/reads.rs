@@ -1,9 +1,11 @@
 //! Linearizable reads: a quorum confirms the leader once per batch of reads, which are then answered from the applied state.
 
-use super::{Config, Replica, outbox::Outbox, own_seat::OwnSeat};
+use super::{Config, Replica, cluster::own_seat::OwnSeat, outbox::Outbox};
 use disco_model::{
-    ids::{MemberId, NodeId, Now, Ticket},
-    limits::{READS_PENDING_MAX, REQUEST_TIMEOUT_MS},
+    base::{
+        ids::{MemberId, NodeId, Now, Ticket},
+        limits::{READS_PENDING_MAX, REQUEST_TIMEOUT_MS},
+    },
     query::{Answer, Query},
 };
 
@@ -16,7 +18,7 @@ struct Read {
     deadline: u64,
 }
 
-/// The reason why a confirmation is needed. See `leases.rs` for `Lease` and `OwnLease`.
+/// The reason why a confirmation is needed. See `volumes/leases.rs` for `Lease` and `OwnLease`.
 pub(super) enum Purpose {
     Query(Ticket, Query),
     Lease { ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64 },

@@ -6,22 +6,26 @@
 
 use super::{
     Replica,
-    contact::peers_in,
-    description::{Description, description, is_outdated, own_description},
-    own_seat::OwnSeat,
+    cluster::{
+        contact::peers_in,
+        node_description::{Description, description, is_outdated, own_description},
+        own_seat::OwnSeat,
+    },
 };
 use crate::logic::state::State;
 use disco_model::{
-    codec,
+    base::{
+        codec,
+        ids::{MemberId, NodeId, Ticket},
+    },
+    cluster::node::is_address,
     command::Command,
-    ids::{MemberId, NodeId, Ticket},
     io::Clocks,
-    node::is_address,
     problem::Problem,
     query::{Answer, LogFacts, Report},
     report::DOUBLED,
-    task::{Orders, Tables},
-    volume::VolumeChange,
+    services::task::{Orders, Tables},
+    volumes::volume::VolumeChange,
 };
 use std::collections::BTreeMap;
 

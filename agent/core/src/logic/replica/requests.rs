@@ -2,11 +2,10 @@
 
 use super::{
     Replica,
-    joining::admission,
+    cluster::{join::admission, own_seat::OwnSeat},
     outbox::Outbox,
-    own_seat::OwnSeat,
-    propose::{NOT_YET, Refusal},
-    sealed::{seal_all, seal_secret, seal_secrets, seal_version},
+    projects::secret_encryption::{seal_all, seal_secret, seal_secrets, seal_version},
+    proposals::{NOT_YET, Refusal},
 };
 use crate::logic::{
     compat, kinds, plan,
@@ -15,18 +14,22 @@ use crate::logic::{
     token,
 };
 use disco_model::{
+    base::{
+        ids::{MemberId, NodeId, RequestId, TaskNumber, Ticket},
+        limits::{COMMAND_BYTES_MAX, REQUEST_TIMEOUT_MS, REQUESTS_PENDING_MAX},
+    },
+    cluster::node::Role,
     command::{Command, ProjectChange, Proposal},
-    ids::{MemberId, NodeId, RequestId, TaskNumber, Ticket},
-    key_socket::KeyAccess,
-    limits::{COMMAND_BYTES_MAX, REQUEST_TIMEOUT_MS, REQUESTS_PENDING_MAX},
-    node::Role,
-    project::Project,
+    projects::{
+        key_socket::KeyAccess,
+        permissions::{ONLY_READS, Permission, Rights, SCALES, only_deploys},
+        project::Project,
+        secret::SecretName,
+        version::Version,
+    },
     query::{Answer, Op, Principal, Query, Request, Written},
     refusal::Reason,
-    rights::{ONLY_READS, Permission, Rights, SCALES, only_deploys},
-    secret::SecretName,
     topic::Topic,
-    version::Version,
 };
 use std::collections::BTreeMap;
 

@@ -1,20 +1,27 @@
 //! The answers to queries about the state.
 
-use super::{Replica, applied::Applied, backup::backup_note, certificates::certificates_view, own_seat::OwnSeat, stranded::stranded_notes};
+use super::{
+    Replica,
+    applied_log::Applied,
+    cluster::{backup::backup_note, own_seat::OwnSeat, stranded_nodes::stranded_notes},
+    network::certificates::certificates_view,
+};
 use crate::logic::{
     kinds, plan,
     plan::Unplaced,
     state::{SecretRecord, State},
 };
 use disco_model::{
-    ids::MemberId,
-    image::{ImageView, PushedImage, owner},
-    instance::parameter,
+    base::ids::MemberId,
+    machines::instance::parameter,
     problem::Problem,
-    project::Project,
+    projects::project::Project,
     query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View},
-    service_record::ServiceRecord,
-    volume::{LeftCopies, VolumeRecord, VolumeView},
+    services::{
+        image::{ImageView, PushedImage, owner},
+        service_record::ServiceRecord,
+    },
+    volumes::volume::{LeftCopies, VolumeRecord, VolumeView},
 };
 
 /// Number of events in a status, and maximum number of entries in a page.
@@ -81,7 +88,7 @@ impl Replica {
             false => self.leading.as_ref().is_some_and(|leading| leading.without_memory_limits.contains(&node)),
         };
         let names: Vec<&str> = self.state.nodes.values().filter(|node| lacks(node.id)).map(|node| node.name.as_str()).collect();
-        let remedy = disco_model::node::ENABLE_MEMORY;
+        let remedy = disco_model::cluster::node::ENABLE_MEMORY;
         (!names.is_empty()).then(|| format!("`memory` is not enforced on {}: the memory controller is off; {remedy}", names.join(", ")))
     }
 

@@ -6,17 +6,21 @@
 use super::{State, events::bounded};
 use crate::logic::kinds;
 use disco_model::{
+    base::{
+        ids::{MemberId, NodeId},
+        limits::{NOTIFY_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX},
+    },
+    cluster::{
+        node::{NodeState, Role, is_address},
+        notice::{Posted, is_web_address},
+        settings::{Settings, SettingsChange},
+        token::TokenRecord,
+    },
     command::{Command, Proposal},
-    ids::{MemberId, NodeId},
-    limits::{NOTIFY_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX},
-    network::RANGE_RULE,
-    node::{NodeState, Role, is_address},
-    notice::{Posted, is_web_address},
-    project::Project,
+    network::table::RANGE_RULE,
+    projects::project::Project,
     query::LogPosition,
     refusal::Reason,
-    settings::{Settings, SettingsChange},
-    token::TokenRecord,
     topic::Topic,
 };
 
@@ -56,7 +60,7 @@ impl Outcome {
     /// Creates a refusal with names or limits. Leaves them out if they quote more of the input than the state may remember.
     pub(super) fn because(reason: Reason) -> Outcome {
         let (code, why) = (reason.refusal_code(), bounded(&reason.to_string(), REFUSAL_TEXT_BYTES_MAX));
-        let fits = disco_model::codec::encoded_len(&reason.coded()) <= REFUSAL_TEXT_BYTES_MAX;
+        let fits = disco_model::base::codec::encoded_len(&reason.coded()) <= REFUSAL_TEXT_BYTES_MAX;
         Outcome::Refused { code, why, reason: fits.then(|| Box::new(reason)) }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::State;
 use crate::logic::kinds;
-use disco_model::limits;
+use disco_model::base::limits;
 
 /// Each field is the limit of `limits` that `NOW` names.
 #[derive(Clone, Copy)]

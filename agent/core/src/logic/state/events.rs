@@ -3,9 +3,12 @@
 use super::State;
 use crate::logic::kinds;
 use disco_model::{
-    event::{self, Event},
-    ids::MemberId,
-    limits::{EVENT_TEXT_BYTES_MAX, EVENTS_KEPT},
+    base::{
+        ids::MemberId,
+        limits::{EVENT_TEXT_BYTES_MAX, EVENTS_KEPT},
+    },
+    event,
+    event::Event,
 };
 
 impl State {

@@ -3,130 +3,63 @@
 //! Only `apply.rs` and the files beside it change the state, one log command at a time. The state never reads a clock: its time is the time
 //! stamp in the log entry. The encoded state is the snapshot from which new members start.
 
-mod address_book;
-mod addresses;
-mod admins;
-mod after;
 mod apply;
-mod architectures;
-mod authority;
-mod backups;
-mod builds;
-mod callers;
 mod capacity;
-mod certificates;
-mod clients;
-mod copies;
-mod deploys;
-mod described;
-mod disks;
-mod docker;
-mod docker_api;
+mod cluster;
 mod events;
-mod failed_updates;
-mod filled;
-mod fingerprint;
-mod from_copy;
-mod given_up;
-mod halts;
-mod hand_over;
-mod history;
-mod images;
-mod ingress;
-mod instance_table;
-mod instances;
-mod join;
-mod kv;
-mod lineage;
-mod links;
-mod load;
-mod local_volumes;
-mod losses;
-mod members;
-mod migrations;
-mod moves;
+mod machines;
 mod network;
-mod own_bucket;
-mod pieces;
-mod ports;
 mod projects;
-mod recovery;
-mod removal;
-mod renamed;
-mod restore;
-mod retention;
-mod rights;
-mod room;
-mod routes;
-mod runs;
-mod schedules;
-mod scopes;
-mod script;
-mod secrets;
 mod services;
-mod shared_folders;
-mod shared_networks;
-mod shares;
-mod sizes;
-mod sleep;
-mod stack_secrets;
-mod standbys;
-mod stranded;
-mod task_table;
-mod tasks;
-mod time;
-mod update_copies;
-mod users;
-mod versions;
 mod volumes;
-mod volunteers;
-mod writers;
 
-pub use address_book::AddressBook;
 pub(crate) use apply::BUSY;
 pub use apply::Outcome;
-pub use clients::Clients;
-pub use disco_model::units::rough;
-pub use disks::DiskVolume;
+pub(crate) use cluster::command_pieces::into_pieces;
+pub use cluster::{
+    clients::Clients,
+    leader_history::Lineage,
+    restore::{ClusterBackup, Origin},
+    time::SetBack,
+};
+pub use disco_model::base::units::rough;
 pub(super) use events::bounded;
-pub(super) use instances::HOUR_MS;
-pub use lineage::Lineage;
-pub(crate) use losses::Loss;
-pub(crate) use pieces::into_pieces;
-pub use projects::ProjectRecord;
-pub use restore::{ClusterBackup, Origin};
-pub use script::digest;
-pub use secrets::{SecretRecord, SetBy};
-pub(crate) use services::has_labels;
-pub(crate) use stack_secrets::SecretChanges;
-pub use task_table::TaskTable;
-pub use time::SetBack;
-pub(crate) use update_copies::Prospect;
-pub use users::ServiceUsers;
-pub use versions::ENTRY;
-pub use volumes::Volumes;
+pub(super) use machines::instances::HOUR_MS;
+pub use network::address_book::AddressBook;
+pub(crate) use projects::compose_secrets::SecretChanges;
+pub use projects::{
+    records::ProjectRecord,
+    script::digest,
+    secrets::{SecretRecord, SetBy},
+    versions::ENTRY,
+};
+pub(crate) use services::declarations::has_labels;
+pub use services::{task_table::TaskTable, users::ServiceUsers};
+pub use volumes::{disks::DiskVolume, records::Volumes};
+pub(crate) use volumes::{on_loss::Loss, update_copies::Prospect};
 
 use crate::logic::kinds;
 use disco_model::{
-    admin::Admins,
-    authority::Rotation,
-    certificate::Certificates,
-    codec,
-    codec::DecodeError,
+    base::{
+        codec,
+        codec::DecodeError,
+        ids::{ClusterId, MemberId, NodeId, OperationId},
+        limits::SNAPSHOT_BYTES_MAX,
+    },
+    cluster::{
+        admin::Admins,
+        authority::Rotation,
+        node::{NodeRecord, NodeState, Role},
+        notice::Posted,
+        settings::Settings,
+        token::TokenRecord,
+    },
     command::{Joiner, KINDS_BEFORE_CEILING, KINDS_KNOWN},
     event::Event,
-    ids::{ClusterId, MemberId, NodeId, OperationId},
-    image::PushedImage,
-    instance::{InstanceDesired, InstanceRecord, InstanceState},
-    limits::SNAPSHOT_BYTES_MAX,
-    node::{NodeRecord, NodeState, Role},
-    notice::Posted,
-    project::Project,
-    script::ScriptRecord,
-    secret::SecretName,
-    service_record::ServiceRecord,
-    settings::Settings,
-    token::TokenRecord,
+    machines::instance::{InstanceDesired, InstanceRecord, InstanceState},
+    network::certificate::Certificates,
+    projects::{project::Project, script::ScriptRecord, secret::SecretName},
+    services::{image::PushedImage, service_record::ServiceRecord},
 };
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -160,7 +93,7 @@ pub struct State {
     #[n(8)]
     pub next_member: u64,
     #[n(9)]
-    pub instances: instance_table::InstanceTable,
+    pub instances: machines::instance_table::InstanceTable,
     #[n(10)]
     pub next_ordinal: u32,
     /// Time stamps of recent launches, for enforcing the hourly launch limit.
@@ -306,7 +239,7 @@ impl State {
             state.instances.insert(operation, record);
             state.next_ordinal = 2;
         }
-        let mut record = join::record(node, Role::Manager, stamp_ms);
+        let mut record = cluster::join::record(node, Role::Manager, stamp_ms);
         record.member = Some(MemberId(1));
         record.seated = true;
         record.state = NodeState::Ready;

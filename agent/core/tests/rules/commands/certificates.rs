@@ -1,6 +1,6 @@
 //! A sample of every variant of `CertificateChange`. As in `samples.rs`, this file does not compile if a variant or a field is missing.
 
-use disco_model::certificate::{AcmeAccount, CertificateChange};
+use disco_model::network::certificate::{AcmeAccount, CertificateChange};
 
 pub fn certificate_changes() -> [(&'static str, CertificateChange); 8] {
     use CertificateChange::*;

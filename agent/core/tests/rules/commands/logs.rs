@@ -13,9 +13,8 @@ use crate::commands::{
 };
 use disco_core::logic::state::State;
 use disco_model::{
-    codec,
+    base::{codec, ids::MemberId},
     command::{Command, KINDS_KNOWN, Proposal},
-    ids::MemberId,
 };
 use std::{collections::BTreeSet, fmt::Write, fs};
 

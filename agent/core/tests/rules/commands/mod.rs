@@ -13,7 +13,7 @@ pub mod samples;
 mod specs;
 mod walk;
 
-use disco_model::{codec, command::KINDS_KNOWN};
+use disco_model::{base::codec, command::KINDS_KNOWN};
 use std::{fmt::Debug, fs};
 
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/rules/commands/commands.txt");

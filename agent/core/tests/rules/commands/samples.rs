@@ -4,36 +4,50 @@
 use super::{certificates, specs};
 
 use certificates::certificate_changes;
-use disco_model::condition::RoomStep;
 use disco_model::{
-    admin::{Issuer, PublicKey, Scope},
-    authority::{CertificateStatus, Stage},
-    backup::{Backup, Backups, Bucket},
-    builds::{BuildOptions, BuildOrder},
-    certificate::{CertificateAuthority, CertificateChange},
-    change::LinkTarget,
+    base::{
+        digest::Digest,
+        ids::{ClusterId, NodeId, OperationId, RequestId},
+    },
+    cluster::{
+        admin::{Issuer, PublicKey, Scope},
+        authority::{CertificateStatus, Stage},
+        condition::RoomStep,
+        node::{NodeState, Role},
+        settings::{BelowMin, SettingsChange},
+        token::{Credential, TokenKey},
+    },
     command::{Command, Joiner, ProjectChange, Proposal},
-    copies::{CopyFacts, CopyRecord, MoveStep},
-    deploy,
-    digest::Digest,
-    disk::DiskChange,
-    dns::DnsProvider,
-    health::{Check, HttpCheck, Milestone},
-    ids::{ClusterId, NodeId, OperationId, RequestId},
-    ingress::{VisitorLimit, VisitorTrouble},
-    instance::{EndReason, InstanceDesired, InstanceState},
-    load::{LoadChange, NodeRange, NodeRangeChange, ReplicaRange},
-    node::{NodeState, Role},
-    project::Project,
-    rights::Rights,
-    script::Declaration,
-    service::{Replicas, RestartPolicy, ServiceSpec},
-    service_record::Rollout,
-    settings::{BelowMin, SettingsChange},
-    task::{Exit, HeldFiles, TaskNumber, TaskSeen, TaskState},
-    token::{Credential, TokenKey},
-    version::{StackSecret, Version},
-    volume::VolumeChange,
+    machines::{
+        instance::{EndReason, InstanceDesired, InstanceState},
+        load::{LoadChange, NodeRange, NodeRangeChange, ReplicaRange},
+    },
+    network::{
+        certificate::{CertificateAuthority, CertificateChange},
+        dns::DnsProvider,
+        ingress::{VisitorLimit, VisitorTrouble},
+    },
+    projects::{
+        builds::{BuildOptions, BuildOrder},
+        change::LinkTarget,
+        deploy,
+        permissions::Rights,
+        project::Project,
+        script::Declaration,
+        version::{StackSecret, Version},
+    },
+    services::{
+        health::{Check, HttpCheck, Milestone},
+        service::{Replicas, RestartPolicy, ServiceSpec},
+        service_record::Rollout,
+        task::{Exit, HeldFiles, TaskNumber, TaskSeen, TaskState},
+    },
+    volumes::{
+        backup_options::{Backup, Backups, Bucket},
+        copies::{CopyFacts, CopyRecord, MoveStep},
+        disk::DiskChange,
+        volume::VolumeChange,
+    },
 };
 use specs::{container, full_spec, health, spec, spec_of_kind_7};
 use std::collections::BTreeMap;
@@ -111,10 +125,10 @@ samples! {
     Volume: [Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })],
     ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
     NodeRoom: [Command::NodeRoom { node: NodeId(1), step: RoomStep::Freed(1 << 20) }],
-    NodePortInUse: [Command::NodePortInUse { node: NodeId(1), found: disco_model::link::PortInUse { port: disco_model::link::PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: Some("127.0.0.1".into()) }, only_ipv6: false, holder: "sshd".into() } }],
+    NodePortInUse: [Command::NodePortInUse { node: NodeId(1), found: disco_model::network::link::PortInUse { port: disco_model::network::link::PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: Some("127.0.0.1".into()) }, only_ipv6: false, holder: "sshd".into() } }],
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer().into() }],
     NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
-    NodeDocker: [Command::NodeDocker { node: NodeId(1), docker: Some(Box::new(disco_model::docker::DockerSeen { socket: "/run/docker.sock".into(), trouble: Some("late".into()), containers: [("pg".into(), Default::default())].into() })) }],
+    NodeDocker: [Command::NodeDocker { node: NodeId(1), docker: Some(Box::new(disco_model::services::docker::DockerSeen { socket: "/run/docker.sock".into(), trouble: Some("late".into()), containers: [("pg".into(), Default::default())].into() })) }],
     BuildStart: [Command::BuildStart(BuildOrder { project: Default::default(), architecture: "x86_64".into(), secrets: Vec::new(), options: Some(build_options()) }.into())],
     ImageRemove: [Command::ImageRemove("app:latest".into())],
     ServiceImage: [Command::ServiceImage { service: "web".into(), image: container().image }],
@@ -127,7 +141,7 @@ samples! {
     ServiceRun: [Command::ServiceRun("web".into())],
     InstanceEnd: [instance_end(EndReason::TooMany)],
     ClockSetBack: [Command::ClockSetBack(1_760_000_000_000)],
-    Piece: [Command::Piece { at: 0, bytes: disco_model::codec::encode(&Command::Scale(3)), is_last: true }],
+    Piece: [Command::Piece { at: 0, bytes: disco_model::base::codec::encode(&Command::Scale(3)), is_last: true }],
     ClientsForget: [Command::ClientsForget(300)],
     Project: [in_project(ProjectChange::ModulesRollback)],
     AdminIssue: [admin_issue(Issuer::Socket(NodeId(1)), None), admin_issue(Issuer::Socket(NodeId(1)), Some(Scope::Deploy(Project::FIRST, Rights::default())))],
@@ -222,7 +236,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
         Apply(Box::new(Version {
             files: texts("cluster.js"),
             secrets: Some([("blog-KEY".into(), StackSecret { stack: "blog".into(), value: vec![1, 2].into() })].into()),
-            images: Some([("nginx".into(), disco_model::digest::Digest::new([1; 32]))].into()),
+            images: Some([("nginx".into(), disco_model::base::digest::Digest::new([1; 32]))].into()),
             rights: Some(Default::default()),
             commit: Some("c".repeat(40)),
             ..Version::default()
@@ -237,7 +251,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
         SecretsRollback(vec!["db".into()]),
         ReturnTo(1),
         PortsRetry,
-        Run(Box::new(disco_model::change::Run {
+        Run(Box::new(disco_model::projects::change::Run {
             service: "blog/web".into(),
             spec: spec(),
             secrets: [("run-1".into(), vec![1].into())].into(),
@@ -384,10 +398,10 @@ fn notifying() -> SettingsChange {
 }
 
 fn with_range() -> SettingsChange {
-    let trusted_proxies = Some(disco_model::settings::TrustedProxies(Some(super::specs::ranges())));
-    let seeds = Some(disco_model::seeds::Seeds { at: "hub.example.org:5080".into(), has_function: true });
+    let trusted_proxies = Some(disco_model::cluster::settings::TrustedProxies(Some(super::specs::ranges())));
+    let seeds = Some(disco_model::cluster::seeds::Seeds { at: "hub.example.org:5080".into(), has_function: true });
     let nodes = Some(NodeRangeChange(Some(NodeRange { min: 2, max: 5, down_after_ms: 600_000 })));
-    SettingsChange { nodes, seeds, trusted_proxies, network_range: Some(disco_model::network::Address(0x0a58_0000)), ..notifying() }
+    SettingsChange { nodes, seeds, trusted_proxies, network_range: Some(disco_model::network::table::Address(0x0a58_0000)), ..notifying() }
 }
 
 fn token(role: Role) -> Command {
@@ -502,8 +516,8 @@ fn holding_files() -> Command {
     let mut command = task_seen(TaskState::Starting, Exit::Code(1), Some(40));
     if let Command::TaskSeen { tasks, .. } = &mut command {
         tasks[0].held_files = Some(vec![HeldFiles { path: "./rows".into(), count: 2, names: vec!["./rows/a".into()] }]);
-        tasks[0].attachment = Some(disco_model::network::Attachment::Routed);
-        tasks[0].note = Some(disco_model::task_note::TaskNote::Exited { exit_code: 1 });
+        tasks[0].attachment = Some(disco_model::network::table::Attachment::Routed);
+        tasks[0].note = Some(disco_model::services::task_note::TaskNote::Exited { exit_code: 1 });
     }
     command
 }
@@ -520,8 +534,8 @@ fn admin_issue(by: Issuer, scope: Option<Scope>) -> Command {
     Command::AdminIssue { name: "anna".into(), key: PublicKey(vec![4; 32]), by, scope }
 }
 
-fn offer() -> disco_model::share::Offer {
-    use disco_model::share::{Offer, Share, ShareTrouble};
+fn offer() -> disco_model::cluster::share::Offer {
+    use disco_model::cluster::share::{Offer, Share, ShareTrouble};
     let share = Share { memory: Some(1 << 30), cpus_milli: Some(1500), disk: Some(1 << 34) };
     Offer { lent: share, room: share, trouble: ShareTrouble { is_uncapped: true, is_full: true } }
 }

@@ -2,16 +2,19 @@
 
 use super::samples::texts;
 use disco_model::{
-    address_range::AddressRange,
-    container::{Agreement, ContainerSpec, Content, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, Packed, Part},
-    digest::Digest,
-    health::{Check, Health, HttpCheck, Milestone},
-    network_options::{NetworkMode, NetworkOptions},
-    public::{Public, PublicName, PublicRoute},
-    route_options::{ForwardAuth, RouteOptions, TaskProtocol},
-    schedule::{ClockChange, DeclaredZone, Schedule},
-    service::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, ServiceSpec, Update},
-    surroundings::{BindOption, FileRights, Hook, Limit, Surroundings},
+    base::{address_range::AddressRange, digest::Digest},
+    network::{
+        network_options::{NetworkMode, NetworkOptions},
+        public::{Public, PublicName, PublicRoute},
+        route_options::{ForwardAuth, RouteOptions, TaskProtocol},
+    },
+    services::{
+        container::{Agreement, ContainerSpec, Content, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, Packed, Part},
+        container_options::{BindOption, FileRights, Hook, Limit, Surroundings},
+        health::{Check, Health, HttpCheck, Milestone},
+        schedule::{ClockChange, DeclaredZone, Schedule},
+        service::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, ServiceSpec, Update},
+    },
 };
 use std::collections::BTreeMap;
 
@@ -32,7 +35,7 @@ pub fn full_spec() -> ServiceSpec {
         limits: [("core".into(), Limit { soft: Some(1), hard: Some(2) })].into(),
         tmpfs: texts("/run"),
         tty: true,
-        keys: Some(disco_model::key_socket::KeyAccess::Write),
+        keys: Some(disco_model::projects::key_socket::KeyAccess::Write),
         stdin_open: true,
         groups: vec!["video".into()],
         no_new_privileges: true,
@@ -47,11 +50,11 @@ pub fn full_spec() -> ServiceSpec {
     let mut container = ContainerSpec {
         surroundings: Some(surroundings.into()),
         image_volumes: Some(ImageVolumes::At(vec!["/data".into()])),
-        volumes_from: Some(vec![disco_model::container::VolumesFrom::parse("db:ro")]),
+        volumes_from: Some(vec![disco_model::services::container::VolumesFrom::parse("db:ro")]),
         shares: Some(vec!["/mnt/tv".into()]),
         ..container()
     };
-    let share = disco_model::nfs::NfsShare { source: "nas:/photos".into(), options: "vers=3".into() };
+    let share = disco_model::volumes::nfs::NfsShare { source: "nas:/photos".into(), options: "vers=3".into() };
     container.mounts.push(Mount::new(MountSource::Nfs(share), "/photos".into(), true));
     for mount in &mut container.mounts {
         mount.filling = Some(if mount.read_only { Filling::Nothing } else { Filling::OfImage });
@@ -74,7 +77,7 @@ pub fn full_spec() -> ServiceSpec {
         container: Some(container.into()),
         schedule: Some(schedule),
         reserve,
-        logs: Some(Box::new(disco_model::log_drain::LogDrain {
+        logs: Some(Box::new(disco_model::services::log_drain::LogDrain {
             to: Content::Text("https://logs.test".into()),
             headers: [("authorization".into(), vec![Content::Secret("db".into())])].into(),
             tag: Some("web".into()),
@@ -88,8 +91,8 @@ pub fn full_spec() -> ServiceSpec {
         deploy: Some(Box::default()),
         public: Some(routed().into()),
         sleep_ms: Some(900_000),
-        builds_on: Some(disco_model::ids::NodeId(1)),
-        docker: Some(Box::new(disco_model::docker::DockerTarget { container: "pg".into(), node: Some("n1".into()) })),
+        builds_on: Some(disco_model::base::ids::NodeId(1)),
+        docker: Some(Box::new(disco_model::services::docker::DockerTarget { container: "pg".into(), node: Some("n1".into()) })),
         networks: Some([("back".into(), vec!["web".into()])].into()),
         ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: Some("127.0.0.1".into()), scope: None }],
         ..spec_of_kind_7()
@@ -104,7 +107,7 @@ pub fn spec_of_kind_9() -> ServiceSpec {
         around.hairpin = Some(true);
         (around.post_start, around.docker_api) = (Some(vec![Hook { command: vec!["true".into()], user: Some("root".into()) }]), Some(true));
     }
-    spec.ports[0].scope = Some(disco_model::service::PortScope::Host);
+    spec.ports[0].scope = Some(disco_model::services::service::PortScope::Host);
     (spec.update.shares_data, spec.update.written_rollback) = (Some(true), Some(true));
     spec.health.iter_mut().for_each(|health| health.headers = Some(texts("host")));
     spec.logs.iter_mut().for_each(|logs| logs.requests = Some(true));

@@ -4,17 +4,23 @@
 use crate::commands::samples::{name, samples, values};
 use disco_core::logic::state::{Outcome, State};
 use disco_model::{
-    authority::{CertificateStatus, Stage},
-    certificate::CertificateChange,
-    codec,
+    base::{
+        codec,
+        digest::Digest,
+        ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
+    },
+    cluster::{
+        authority::{CertificateStatus, Stage},
+        token::Credential,
+    },
     command::{Command, Joiner, KINDS_KNOWN, ProjectChange, Proposal},
-    digest::Digest,
-    ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
-    instance::InstanceDesired,
-    service_record::ServiceRecord,
-    task::{TaskNumber, TaskState},
-    token::Credential,
-    volume::{GivenUpVolume, VolumeChange},
+    machines::instance::InstanceDesired,
+    network::certificate::CertificateChange,
+    services::{
+        service_record::ServiceRecord,
+        task::{TaskNumber, TaskState},
+    },
+    volumes::volume::{GivenUpVolume, VolumeChange},
 };
 use std::collections::BTreeMap;
 
@@ -259,7 +265,7 @@ impl Walker {
                 *name = self.pick(changed, "none".into());
             }
             Command::ServiceMigrate(name) => *name = self.service(),
-            Command::Load(disco_model::load::LoadChange::Retire(node)) => *node = self.node(),
+            Command::Load(disco_model::machines::load::LoadChange::Retire(node)) => *node = self.node(),
             Command::ServiceRemove(name) if !one_in(5) => *name = "none".into(),
             Command::ServiceRestart(name) | Command::ServiceRemove(name) | Command::ServiceRun(name) => *name = self.service(),
             Command::TaskPlace { service, version, node } => {
@@ -390,7 +396,7 @@ impl Walker {
 }
 
 /// The newest sample fills every field, but a service with a network mode can have no links.
-fn give_own_network(spec: &mut disco_model::service::ServiceSpec) {
+fn give_own_network(spec: &mut disco_model::services::service::ServiceSpec) {
     let options = spec.container.as_mut().and_then(|container| container.surroundings.as_mut()?.network.as_mut());
     options.into_iter().for_each(|options| options.mode = None);
 }

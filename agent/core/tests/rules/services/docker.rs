@@ -1,11 +1,13 @@
 //! Tests which of Docker's containers a service leads to.
 
-use crate::services::cluster::{Cluster, spec};
+use crate::support::cluster::{Cluster, spec};
 use disco_model::{
-    docker::{ContainerSeen, DockerSeen, DockerTarget, Presence},
-    ids::NodeId,
-    rights::Rights,
-    service::ServiceSpec,
+    base::ids::NodeId,
+    projects::permissions::Rights,
+    services::{
+        docker::{ContainerSeen, DockerSeen, DockerTarget, Presence},
+        service::ServiceSpec,
+    },
 };
 
 fn in_docker(node: Option<&str>) -> ServiceSpec {

@@ -1,20 +1,19 @@
 //! Tests what the cluster takes back when an update fails, and what it leaves to a person.
 
-use super::{
-    cluster::{Cluster, container, copy},
-    volumes::with,
+use crate::{
+    support::cluster::{Cluster, container, copy},
+    volumes::placement::with,
 };
 use disco_core::logic::state::Outcome;
 use disco_model::{
-    change::ProjectChange,
     command::Command,
-    project::Project,
-    script::Declaration,
-    service::{Replicas, ServiceSpec},
-    service_record::Rollout,
-    task::{TaskSeen, TaskState},
-    version::Version,
-    volume::VolumeChange,
+    projects::{change::ProjectChange, project::Project, script::Declaration, version::Version},
+    services::{
+        service::{Replicas, ServiceSpec},
+        service_record::Rollout,
+        task::{TaskSeen, TaskState},
+    },
+    volumes::volume::VolumeChange,
 };
 use std::collections::BTreeMap;
 
@@ -215,7 +214,10 @@ fn a_healthy_service_keeps_the_new_image_that_has_run_on_its_volume() {
             (name, &database("b")),
             (
                 "web",
-                &ServiceSpec { after: Some([(name.into(), disco_model::health::Milestone::Healthy)].into()), ..container("broken", 1) },
+                &ServiceSpec {
+                    after: Some([(name.into(), disco_model::services::health::Milestone::Healthy)].into()),
+                    ..container("broken", 1)
+                },
             ),
         ]);
         site.settle();
@@ -269,7 +271,7 @@ fn a_wrong_secret_is_taken_back_and_a_retry_starts_first() {
 #[test]
 fn a_long_start_period_extends_the_deadline() {
     let mut cluster = Cluster::new(1);
-    let health = disco_model::health::Health { grace_ms: Some(1_800_000), ..Default::default() };
+    let health = disco_model::services::health::Health { grace_ms: Some(1_800_000), ..Default::default() };
     cluster.set("db", ServiceSpec { health: Some(health), ..container("a", 1) });
     for (ms, has_stopped) in [(0, false), (1_700_000, false), (200_000, true)] {
         cluster.advance(ms);

@@ -1,16 +1,17 @@
 //! What a container passes on to its successor: its own files at a restart, the files of new volumes at an update, and its host name.
 
-use crate::services::{cluster::Cluster, volumes::with};
+use crate::{support::cluster::Cluster, volumes::placement::with};
 use disco_core::logic::{plan, state::Outcome};
 use disco_model::{
+    base::ids::NodeId,
     command::Command,
-    container::ImageVolumes,
-    ids::NodeId,
-    image_volumes,
-    project::Project,
-    script::Declaration,
-    service::{Replicas, ServiceSpec},
-    task::{HandOver, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
+    projects::{project::Project, script::Declaration},
+    services::{
+        container::ImageVolumes,
+        service::{Replicas, ServiceSpec},
+        task::{HandOver, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
+    },
+    volumes::image_volumes,
 };
 use std::collections::BTreeMap;
 

@@ -1,19 +1,23 @@
 //! Tests the rules for images that users push: how names are normalized, which images the managers keep, and which nodes have an image.
 
-use crate::services::cluster::Cluster;
+use crate::support::cluster::Cluster;
 use disco_core::logic::state::Outcome;
 use disco_model::{
+    base::{
+        digest::Digest,
+        ids::{MemberId, NodeId},
+        limits::{IMAGES_PUSHED_MAX, VERSIONS_KEPT},
+    },
+    cluster::node::NodeState,
     command::Command,
-    container::{ContainerSpec, Image, LocalFiles, Mount, MountSource, Packed},
-    digest::Digest,
-    ids::{MemberId, NodeId},
-    image::full_name,
-    limits::{IMAGES_PUSHED_MAX, VERSIONS_KEPT},
-    local_files::{FileList, Found, LIST},
-    node::NodeState,
-    script::Declaration,
-    service::{Replicas, ServiceSpec},
-    task::TaskState,
+    projects::script::Declaration,
+    services::{
+        container::{ContainerSpec, Image, LocalFiles, Mount, MountSource, Packed},
+        image::full_name,
+        service::{Replicas, ServiceSpec},
+        task::TaskState,
+    },
+    volumes::local_files::{FileList, Found, LIST},
 };
 use std::collections::BTreeMap;
 
@@ -122,7 +126,7 @@ fn a_changed_folder_does_not_change_a_service_that_an_earlier_release_has_declar
     };
     let keep = |cluster: &Cluster, content: Option<Digest>| {
         let mut declaration = declared(content);
-        cluster.state.complete(&disco_model::project::Project::FIRST, &mut declaration, false);
+        cluster.state.complete(&disco_model::projects::project::Project::FIRST, &mut declaration, false);
         declaration
     };
     cluster.set("db", declared(Some(OLD)).services.remove("db").expect("it is there"));

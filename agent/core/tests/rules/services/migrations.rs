@@ -1,13 +1,15 @@
 //! Tests `update.before`.
 
-use crate::services::cluster::{Cluster, spec};
+use crate::support::cluster::{Cluster, spec};
 use disco_core::logic::state::Outcome;
 use disco_model::{
     command::Command,
-    health::Milestone,
-    service::ServiceSpec,
-    service_record::Rollout,
-    task::{Exit, TaskState},
+    services::{
+        health::Milestone,
+        service::ServiceSpec,
+        service_record::Rollout,
+        task::{Exit, TaskState},
+    },
 };
 
 const JOB: &str = "web~before";

@@ -1,18 +1,20 @@
 //! The order of starts and stops: at an update, at a removal, and among the members of a quorum.
 
-use crate::services::{
-    cluster::{Cluster, spec},
-    hand_over::{order, running, wanted},
-    volumes::with,
+use crate::{
+    services::hand_over::{order, running, wanted},
+    support::cluster::{Cluster, spec},
+    volumes::placement::with,
 };
 use disco_model::{
+    base::ids::NodeId,
     command::Command,
-    health::Milestone,
-    ids::NodeId,
-    script::Declaration,
-    service::{Reserve, ServiceSpec, Update},
-    service_record::Rollout,
-    task::TaskState,
+    projects::script::Declaration,
+    services::{
+        health::Milestone,
+        service::{Reserve, ServiceSpec, Update},
+        service_record::Rollout,
+        task::TaskState,
+    },
 };
 use std::collections::BTreeMap;
 

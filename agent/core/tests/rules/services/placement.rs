@@ -1,12 +1,14 @@
 //! Tests which node a task is placed on, and what reason users see if no node is suitable.
 
-use crate::services::cluster::{Cluster, spec};
+use crate::support::cluster::{Cluster, spec};
 use disco_model::{
+    base::ids::NodeId,
     command::Command,
-    ids::NodeId,
-    service::{PortSpec, Replicas, Restart, RestartPolicy, ServiceSpec, Update},
-    service_record::Rollout,
-    task::TaskState,
+    services::{
+        service::{PortSpec, Replicas, Restart, RestartPolicy, ServiceSpec, Update},
+        service_record::Rollout,
+        task::TaskState,
+    },
 };
 
 const MIB: u64 = 1 << 20;

@@ -1,14 +1,16 @@
 //! Tests that scheduled services run at the right times. The cases include a change of leader, a wrong clock and a lost node.
 
-use crate::services::cluster::{Cluster, spec};
+use crate::support::cluster::{Cluster, spec};
 use disco_core::logic::state::Outcome;
 use disco_model::{
+    base::ids::NodeId,
     command::Command,
-    ids::NodeId,
-    schedule::{RUNS_KEPT, Schedule},
-    service::{Restart, RestartPolicy, ServiceSpec},
-    service_record::Rollout,
-    task::{TaskNumber, TaskState},
+    services::{
+        schedule::{RUNS_KEPT, Schedule},
+        service::{Restart, RestartPolicy, ServiceSpec},
+        service_record::Rollout,
+        task::{TaskNumber, TaskState},
+    },
 };
 
 const MINUTE: u64 = 60_000;

@@ -1,13 +1,15 @@
 //! Tests what the cluster makes of services with `sleep`.
 
-use crate::services::{
-    cluster::{Cluster, container},
-    network::calling,
+use crate::{
+    network::table::calling,
+    support::cluster::{Cluster, container},
 };
 use disco_model::{
-    ids::NodeId,
-    service::{Reserve, ServiceSpec},
-    sleep::Sleeper,
+    base::ids::NodeId,
+    services::{
+        service::{Reserve, ServiceSpec},
+        sleep::Sleeper,
+    },
 };
 
 fn sleepy() -> ServiceSpec {

@@ -1,14 +1,18 @@
 //! Tests the rules of the replicated state for services, tasks and scripts, command by command.
 
-use crate::services::cluster::{Cluster, spec};
+use crate::support::cluster::{Cluster, spec};
 use disco_core::logic::state::{Outcome, State};
 use disco_model::{
+    base::{
+        ids::NodeId,
+        limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX, SERVICES_MAX, VERSIONS_KEPT},
+    },
     command::{Command, Proposal},
-    ids::NodeId,
-    limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX, SERVICES_MAX, VERSIONS_KEPT},
-    script::Declaration,
-    service::{Replicas, ServiceSpec},
-    task::{TaskNumber, TaskSeen, TaskState},
+    projects::script::Declaration,
+    services::{
+        service::{Replicas, ServiceSpec},
+        task::{TaskNumber, TaskSeen, TaskState},
+    },
 };
 use std::collections::BTreeMap;
 
@@ -112,7 +116,7 @@ fn services_are_limited_and_refusals_name_the_missing_object() {
     let mut cluster = Cluster::new(1);
     cluster.set("s0", spec("a", 0));
     let record = cluster.state.services["s0"].clone();
-    let copy = |name: String| (name.clone(), disco_model::service_record::ServiceRecord { name, ..record.clone() });
+    let copy = |name: String| (name.clone(), disco_model::services::service_record::ServiceRecord { name, ..record.clone() });
     cluster.state.services.extend((1..SERVICES_MAX - 1).map(|n| copy(format!("s{n}"))));
     cluster.set("last", spec("a", 0));
     assert_eq!(code(&cluster.apply(Command::ServiceSet { name: "more".into(), spec: Box::new(spec("a", 1)) })), "limit");

@@ -2,7 +2,7 @@
 
 use super::{fields::Fields, framing::Framing};
 use crate::ingress::wire::buffer::Buffer;
-use disco_model::limits::{HEAD_BYTES_MAX, HEAD_LINES_MAX};
+use disco_model::base::limits::{HEAD_BYTES_MAX, HEAD_LINES_MAX};
 use http::{Method, StatusCode, Version};
 use httparse::{ParserConfig, Status};
 use std::mem::MaybeUninit;

@@ -5,7 +5,7 @@ use super::{
     head::{Answer, Flaw, Length, Request, declared_length},
 };
 use crate::ingress::wire::{Wire, buffer::piece_bytes};
-use disco_model::limits::HEAD_LINES_MAX;
+use disco_model::base::limits::HEAD_LINES_MAX;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, header::CONTENT_LENGTH};
 use std::{
     io::{self, IoSlice},

@@ -4,7 +4,7 @@
 //! the byte, the child reads end-of-file and exits without starting the program.
 
 use super::{check, memory::set_huge_pages, pid_of};
-use disco_model::task::Exit;
+use disco_model::services::task::Exit;
 use rustix::{
     io::retry_on_intr,
     process::{WaitOptions, waitpid},

@@ -1,6 +1,6 @@
 //! Lets the kernel end this process when it hangs. That needs no other process and no rights, and works for a stopped process too.
 
-use disco_model::limits::WATCHDOG_MS;
+use disco_model::base::limits::WATCHDOG_MS;
 use std::{io, ptr, time::Duration};
 
 /// A timer that sends SIGKILL unless it is fed. Children do not inherit it, and execve(2) deletes it.

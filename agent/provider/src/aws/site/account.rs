@@ -2,7 +2,7 @@
 
 use super::super::{AwsProvider, error::aws_error, launch, parameter, tags};
 use crate::{ProviderError, first_operation};
-use disco_model::instance::parameter::SPOT;
+use disco_model::machines::instance::parameter::SPOT;
 use sigv4_ec2::{Error, Filter, Instance};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -5,10 +5,10 @@
 
 use super::{
     super::{AwsProvider, error::aws_error},
-    young::{repeat, until_known},
+    propagation::{repeat, until_known},
 };
 use crate::ProviderError;
-use disco_model::backup::{Bucket, OLD_VERSIONS_DAYS};
+use disco_model::volumes::backup_options::{Bucket, OLD_VERSIONS_DAYS};
 use sigv4_ec2::{Error, ErrorCode};
 use std::collections::BTreeSet;
 

@@ -5,7 +5,7 @@
 
 use super::{
     super::{AwsProvider, error::aws_error, tags},
-    young::until_listed,
+    propagation::until_listed,
 };
 use crate::ProviderError;
 

@@ -5,7 +5,7 @@ use super::{
     network::{SSH, is_for_everybody, service_port},
 };
 use crate::{Drift, ProviderError};
-use disco_model::{instance::parameter::ADDRESS, node::PORT};
+use disco_model::{cluster::node::PORT, machines::instance::parameter::ADDRESS};
 use sigv4_ec2::{Peer, Rule};
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 use super::{
     super::{AwsProvider, error::aws_error, parameter, tags},
     disk_policy::included_speed,
-    young::{repeat, until_known, until_listed},
+    propagation::{repeat, until_known, until_listed},
 };
 use crate::ProviderError;
 use sigv4_ec2::{Error, ErrorCode, InstanceProfile, PublicKey};

@@ -10,8 +10,8 @@ mod disk_policy;
 mod drift;
 mod identity;
 mod network;
+mod propagation;
 mod same_name;
-mod young;
 
 pub use account::{Quota, Refusal};
 pub use drift::{drift, repair};
@@ -19,7 +19,7 @@ pub use network::PortChanges;
 
 use super::{AwsProvider, error::aws_error, parameter, tags};
 use crate::ProviderError;
-use disco_model::instance::parameter::SPOT;
+use disco_model::machines::instance::parameter::SPOT;
 use sigv4_ec2::{Architecture, Image};
 use std::collections::BTreeMap;
 

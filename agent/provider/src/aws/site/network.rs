@@ -2,10 +2,10 @@
 
 use super::{
     super::{AwsProvider, error::aws_error, tags},
-    young::{until_known, until_listed},
+    propagation::{until_known, until_listed},
 };
 use crate::ProviderError;
-use disco_model::{node::PORT, open_port::OpenPort};
+use disco_model::{cluster::node::PORT, network::open_port::OpenPort};
 use sigv4_ec2::{Address, Peer, Rule, SecurityGroup};
 use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
 

@@ -5,7 +5,7 @@ use super::{
     login,
 };
 use crate::ProviderError;
-use disco_model::ids::ClusterId;
+use disco_model::base::ids::ClusterId;
 use sigv4_ec2::{Filter, SecurityGroup};
 use std::collections::BTreeSet;
 

@@ -3,12 +3,12 @@
 //! The container has only the interface `lo`. When the container connects to an outside address, an nftables rule redirects the connection
 //! to the relay.
 
-use super::super::{
-    expressions::{self as nft, Rule},
-    trouble::cannot,
-    veth,
+use crate::container::{
+    error::cannot,
+    netlink::{expressions as nft, expressions::Rule},
+    network::veth,
 };
-use disco_model::network::NAME_SERVER;
+use disco_model::network::table::NAME_SERVER;
 use std::{
     fs,
     net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket},

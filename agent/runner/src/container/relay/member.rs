@@ -3,9 +3,11 @@
 use super::super::channel::Member;
 use async_io::Timer;
 use disco_model::{
-    network::Address,
-    runner::Resident,
-    task::{TaskNumber, TaskOrder},
+    network::table::Address,
+    services::{
+        runner::Resident,
+        task::{TaskNumber, TaskOrder},
+    },
 };
 use disco_os::{
     descriptor, frame,

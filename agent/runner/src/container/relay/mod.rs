@@ -22,13 +22,14 @@ pub(super) use inside::OWN;
 
 use self::{connections::Way, target::Target};
 use super::{
-    channel::{self, Errand, Member, RelayOrder, RelayPort},
+    channel,
+    channel::{Errand, Member, RelayOrder, RelayPort},
+    error::cannot,
     helper,
-    tables::Door,
-    trouble::cannot,
+    network::tables::Door,
 };
-use crate::stage::Stage;
-use disco_model::task::TaskOrder;
+use crate::setup::context::Stage;
+use disco_model::services::task::TaskOrder;
 use disco_os::{
     syscall,
     syscall::{Fork, ProcessHandle, Resource, wait_for},

@@ -1,7 +1,8 @@
 //! The container's name server. It asks `discod links` first, and then the servers outside. Of a message, it reads only the header
 //! (RFC 1035, 4.1.1).
 
-use super::{super::channel::Member, super::veth::NAMES, member::late, target::node_name_servers};
+use super::{super::channel::Member, member::late, target::node_name_servers};
+use crate::container::network::veth::NAMES;
 use disco_os::datagrams;
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use smol::{Async, LocalExecutor, lock::Semaphore};

@@ -1,12 +1,11 @@
 //! Where the connections and datagrams of a container go.
 
-use super::{
-    super::channel::Member,
-    super::tables::Callers,
-    super::veth::{METADATA, NAMES},
-    inside::GATEWAY,
+use super::{super::channel::Member, inside::GATEWAY};
+use crate::container::network::{
+    tables::Callers,
+    veth::{METADATA, NAMES},
 };
-use disco_model::{address_range::is_private_caller, network};
+use disco_model::{base::address_range::is_private_caller, network::table};
 use disco_os::syscall::socket_option;
 use std::{
     fs, io,
@@ -48,7 +47,7 @@ impl Target {
         let Target::Outside { host, member } = self else { return Some(Route::To(self.fixed())) };
         let wanted = original(visitor).ok()?;
         match member {
-            Some(member) if wanted.port() == NAMES && [network::NAME_SERVER, GATEWAY].contains(wanted.ip()) => Some(Route::Names(member)),
+            Some(member) if wanted.port() == NAMES && [table::NAME_SERVER, GATEWAY].contains(wanted.ip()) => Some(Route::Names(member)),
             Some(member) if member.is_in_cluster(wanted) => Some(Route::Cluster(member, wanted)),
             Some(member) if member.is_internal => None,
             _ => beyond(wanted.into(), host).map(Route::To),

@@ -3,10 +3,10 @@
 
 use crate::drivers::api::{Api, signing_error};
 use disco_model::{
-    admin::{Issuer, Scope},
-    codec,
+    base::codec,
+    cluster::admin::{Issuer, Scope},
+    projects::permissions::Rights,
     query::{Answer, Principal, Query, Request as Ask, View},
-    rights::Rights,
 };
 use disco_os::wall_clock::wall_ms;
 use proto::{

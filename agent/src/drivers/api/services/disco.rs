@@ -4,7 +4,7 @@
 use crate::drivers::api::{
     Api,
     activity::Work,
-    backup, machine, newest, push, split_caller,
+    backup, image_lookup, machine, push, split_caller,
     tasks::{exec, logs, tunnel, usage},
     volumes, watch,
 };
@@ -147,7 +147,7 @@ impl Disco for DiscoService {
     async fn newest_image(&self, request: Request<v1::ServiceName>) -> Result<Response<v1::NewestImageReply>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "look for newer images")?;
         self.0.activity.note(Work::Asked);
-        newest::newest_image(&self.0, principal, &request.into_inner().name).await.map(Response::new)
+        image_lookup::newest_image(&self.0, principal, &request.into_inner().name).await.map(Response::new)
     }
 
     type PushImageStream = logs::Replies<v1::PushProgress>;

@@ -13,10 +13,10 @@ use crate::drivers::api::{
     throttle::{REFUSAL_DELAY, source_of},
 };
 use disco_model::{
+    base::limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
+    cluster::token::{ShownToken, TokenKey},
     command::Joiner,
-    limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
     query::{Admission, Answer, Principal, Request as Ask},
-    token::{ShownToken, TokenKey},
 };
 use disco_pki::{Purpose, TokenProof};
 use proto::{

@@ -13,13 +13,15 @@ use crate::drivers::api::{
     volumes,
 };
 use disco_model::{
-    authority::Authorities,
-    codec,
-    ids::{MemberId, NodeId},
+    base::{
+        codec,
+        ids::{MemberId, NodeId},
+        limits::{RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
+    },
+    cluster::authority::Authorities,
     io::{Clocks, Input, Keyring},
-    limits::{RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
     query::{Answer, Principal, Request as Ask},
-    task::Orders,
+    services::task::Orders,
 };
 use futures_lite::{StreamExt, future::or};
 use proto::{

@@ -3,13 +3,15 @@
 use super::logs::Replies;
 use crate::drivers::api::Api;
 use disco_model::{
-    ids::NodeId,
-    node::UNREACHABLE,
+    base::ids::NodeId,
+    cluster::node::UNREACHABLE,
     query::Principal,
-    runner::{ExecInput, ExecOrder, ExecOutput, TerminalSize},
-    service::single_of,
-    sleep::ASLEEP,
-    task::{Exit, TaskNumber},
+    services::{
+        runner::{ExecInput, ExecOrder, ExecOutput, TerminalSize},
+        service::single_of,
+        sleep::ASLEEP,
+        task::{Exit, TaskNumber},
+    },
 };
 use futures_lite::{Stream, StreamExt, stream};
 use proto::{

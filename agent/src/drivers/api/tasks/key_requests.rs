@@ -2,7 +2,7 @@
 
 use crate::drivers::api::{Api, activity::Work};
 use bytes::Bytes;
-use disco_model::{limits::VALUE_BYTES_MAX, project::Project, query::Principal, task::TaskNumber};
+use disco_model::{base::limits::VALUE_BYTES_MAX, projects::project::Project, query::Principal, services::task::TaskNumber};
 use http::{HeaderValue, Response, StatusCode, header::CONTENT_TYPE, request::Parts};
 use proto::{
     v1::{

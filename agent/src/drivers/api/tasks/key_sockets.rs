@@ -1,4 +1,4 @@
-//! Keeps the sockets of tasks open: for the option `keys` (`disco_model::key_socket`), and in place of Docker's (`disco_model::docker_api`).
+//! Keeps the sockets of tasks open: for the option `keys` (`disco_model::projects::key_socket`), and in place of Docker's (`disco_model::services::docker_api`).
 //! The socket alone says who is asking.
 
 use super::{
@@ -8,10 +8,12 @@ use super::{
 use crate::drivers::api::Api;
 use async_io::{Async, Timer};
 use disco_model::{
-    docker_api, key_socket,
-    limits::VALUE_BYTES_MAX,
-    project::Project,
-    task::{TaskCall, TaskNumber, TaskOrder},
+    base::limits::VALUE_BYTES_MAX,
+    projects::{key_socket, project::Project},
+    services::{
+        docker_api,
+        task::{TaskCall, TaskNumber, TaskOrder},
+    },
 };
 use disco_os::socket_path::SocketPath;
 use proto::{Spawner, http1, with_timeout};

@@ -3,9 +3,9 @@
 use super::usage;
 use crate::drivers::api::{Api, activity::Work};
 use disco_model::{
-    ids::{NodeId, TaskNumber},
+    base::ids::{NodeId, TaskNumber},
     io::Input,
-    load::Counters,
+    machines::load::Counters,
 };
 use disco_runner::lease::boot_ms;
 use proto::v1;

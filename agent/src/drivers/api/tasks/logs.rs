@@ -7,7 +7,7 @@
 use super::{requests, usage};
 use crate::drivers::api::Api;
 use async_channel::{Receiver, Sender, TryRecvError};
-use disco_model::{ids::NodeId, ingress::INGRESS_LABEL, query::Principal};
+use disco_model::{base::ids::NodeId, network::ingress::INGRESS_LABEL, query::Principal};
 use disco_os::wall_clock::wall_ms;
 use disco_runner::task_logs::{
     Follower, Logs,

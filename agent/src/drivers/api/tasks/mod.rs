@@ -7,6 +7,6 @@ pub(super) mod key_sockets;
 pub(crate) mod load;
 pub(super) mod logs;
 mod requests;
+pub(crate) mod script_queries;
 pub(super) mod tunnel;
 pub(super) mod usage;
-pub(crate) mod watching;

@@ -1,7 +1,7 @@
 //! Serves `disco logs --requests`: streams the most recent HTTP requests that this node received from the visitors of a public service.
 
 use crate::drivers::api::Api;
-use disco_model::task::TaskNumber;
+use disco_model::services::task::TaskNumber;
 use disco_net::ingress::{Answered, Wanted};
 use disco_runner::task_logs::Follower;
 use futures_lite::{Stream, stream};

@@ -5,7 +5,7 @@ use super::{
     logs::Replies,
 };
 use crate::drivers::{api::Api, peers::keeping};
-use disco_model::{query::Principal, task::TaskNumber};
+use disco_model::{query::Principal, services::task::TaskNumber};
 use futures_lite::{AsyncReadExt, AsyncWriteExt, StreamExt, stream};
 use proto::{
     v1,

@@ -2,11 +2,13 @@
 //! lets one service connect to another).
 
 use crate::drivers::api::Api;
-use disco_model::ids::NodeId;
-use disco_model::ingress::{VisitorLimit, VisitorLoad};
-use disco_model::runner::TaskUsage;
+use disco_model::{
+    base::ids::NodeId,
+    network::ingress::{VisitorLimit, VisitorLoad},
+    services::runner::TaskUsage,
+};
 use disco_net::{ingress, links::LinkFacts};
-use disco_os::{helpers, machine, room, wall_clock};
+use disco_os::{free_space, helpers, machine, wall_clock};
 use futures_lite::FutureExt;
 use proto::{v1, wire::refusal::refuse};
 use std::{path::Path, sync::Arc, time::Duration};
@@ -93,7 +95,7 @@ fn link(facts: LinkFacts) -> v1::LinkUsage {
 
 /// Returns the whole machine's memory and processor time, and the size of the disk that holds this folder.
 fn of_machine(folder: &Path) -> v1::NodeUsage {
-    let (disk, disk_free) = room::size(folder).unwrap_or_default();
+    let (disk, disk_free) = free_space::size(folder).unwrap_or_default();
     let (memory, machine::Busy { cpus, busy_us }) = (machine::memory(), machine::busy());
     let memory_used = memory.saturating_sub(machine::memory_available());
     let host = Some(v1::Host { kernel: machine::kernel(), controllers: machine::controllers(), wall_ms: wall_clock::wall_ms() });

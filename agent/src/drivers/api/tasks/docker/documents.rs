@@ -1,12 +1,13 @@
 //! Disco's tasks in the JSON of Docker's API.
 
 use disco_model::{
-    docker_api::ContainerView,
-    ids::NodeId,
-    project::Project,
-    service::single_of,
-    task::{Exit, TaskState},
-    units::rfc3339,
+    base::{ids::NodeId, units::rfc3339},
+    projects::project::Project,
+    services::{
+        docker_api::ContainerView,
+        service::single_of,
+        task::{Exit, TaskState},
+    },
 };
 use disco_os::wall_clock::wall_ms;
 use proto::v1;

@@ -8,7 +8,11 @@ mod streams;
 use super::{key_requests::unescape, usage};
 use crate::drivers::api::Api;
 use bytes::Bytes;
-use disco_model::{codec, docker_api::ContainerView, query::Principal, task::TaskNumber};
+use disco_model::{
+    base::codec,
+    query::Principal,
+    services::{docker_api::ContainerView, task::TaskNumber},
+};
 use documents::Container;
 use filters::Filters;
 use futures_lite::stream;

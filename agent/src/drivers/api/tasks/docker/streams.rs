@@ -10,7 +10,7 @@ use super::{
 use crate::drivers::api::Api;
 use async_io::Timer;
 use bytes::Bytes;
-use disco_model::{query::Principal, units::rfc3339};
+use disco_model::{base::units::rfc3339, query::Principal};
 use disco_os::wall_clock::wall_ms;
 use futures_lite::{StreamExt, stream};
 use http::Response;

@@ -1,0 +1,57 @@
+//! Decides whether a node that finds no cluster creates a new one.
+//!
+//! The node first looks for a cluster for a while. If several nodes without a cluster see each other, only the one with the lowest id
+//! creates a cluster, and the others keep searching until they find that cluster. A cluster may answer but be unable to admit nodes for the
+//! moment, because it has no leader or no room. A node that has seen such a cluster never creates a second one, however long it must wait.
+
+use disco_model::base::ids::NodeId;
+
+pub struct Forming {
+    node: NodeId,
+    window_ms: u64,
+    deadline: u64,
+    /// True if a node with a lower id was seen in the current search window.
+    yields: bool,
+    found: bool,
+}
+
+/// The result of an unsuccessful search: the node asked every seed (a configured address of another node), and was not admitted.
+#[derive(Clone, Debug, Default)]
+pub struct Seen {
+    /// Other nodes that are not in a cluster either.
+    pub unformed: Vec<NodeId>,
+    /// True if a cluster with the CA that this node trusts has answered, but cannot admit nodes at the moment.
+    pub formed: bool,
+    /// The seeds have addresses, and none of them leads to this node. So no other node would find a cluster that this one creates, and
+    /// the addresses may be those of a cluster that is switched off. Also true if the seeds cannot be looked up.
+    pub is_outsider: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Next {
+    LookAgain,
+    Originate,
+}
+
+impl Forming {
+    /// `window_ms`: how long to look for other nodes and clusters.
+    pub fn new(node: NodeId, window_ms: u64, now: u64) -> Forming {
+        Forming { node, window_ms, deadline: now + window_ms, yields: false, found: false }
+    }
+
+    /// Must be called after each search; `now` is the time when the search ended.
+    pub fn looked(&mut self, seen: &Seen, now: u64) -> Next {
+        self.found |= seen.formed;
+        self.yields |= seen.is_outsider || seen.unformed.iter().any(|id| *id < self.node);
+        if self.found || now < self.deadline {
+            return Next::LookAgain;
+        }
+        if !self.yields {
+            return Next::Originate;
+        }
+        // The node with the lowest id will create the cluster. If that node disappears instead, this node will find out in the next window.
+        self.yields = false;
+        self.deadline = now + self.window_ms;
+        Next::LookAgain
+    }
+}

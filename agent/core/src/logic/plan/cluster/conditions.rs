@@ -1,0 +1,56 @@
+//! What the nodes have found in their tests of themselves, as far as this leader has heard.
+
+use crate::logic::state::State;
+use disco_model::{
+    base::{ids::NodeId, limits::WATCHDOG_MS},
+    cluster::{condition::Condition, node::NodeState},
+    problem::Problem,
+};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default)]
+pub struct Conditions {
+    /// No list is empty.
+    lists: BTreeMap<NodeId, Vec<Condition>>,
+    /// Since when each node has been unable to start tasks.
+    broken_since: BTreeMap<NodeId, u64>,
+}
+
+impl Conditions {
+    /// Returns the former list.
+    pub fn set(&mut self, node: NodeId, list: Vec<Condition>, now: u64) -> Vec<Condition> {
+        if list.iter().any(Condition::stops_tasks) {
+            self.broken_since.entry(node).or_insert(now);
+        } else {
+            self.broken_since.remove(&node);
+        }
+        if list.is_empty() { self.lists.remove(&node) } else { self.lists.insert(node, list) }.unwrap_or_default()
+    }
+
+    pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
+        self.lists.retain(|node, _| state.nodes.contains_key(node));
+        self.broken_since.retain(|node, _| state.nodes.contains_key(node));
+    }
+
+    pub(in crate::logic::plan) fn of(&self, node: NodeId) -> &[Condition] {
+        self.lists.get(&node).map_or(&[], Vec::as_slice)
+    }
+
+    pub(in crate::logic::plan) fn is_broken(&self, node: NodeId) -> bool {
+        self.broken_since.contains_key(&node)
+    }
+
+    /// Whether the node's tasks must move. A hung runner is replaced before that.
+    pub(in crate::logic::plan) fn is_given_up(&self, node: NodeId, now: u64) -> bool {
+        self.broken_since.get(&node).is_some_and(|since| since + WATCHDOG_MS <= now)
+    }
+
+    /// What a lost node has said last about its disks still counts, because it may be why the node is silent.
+    pub(in crate::logic::plan) fn problems<'a>(&'a self, state: &'a State) -> impl Iterator<Item = Problem> + 'a {
+        state.nodes.values().flat_map(|node| {
+            let counts =
+                |one: &&Condition| node.state != NodeState::Lost || matches!(one, Condition::DiskFull { .. } | Condition::DiskFails { .. });
+            self.of(node.id).iter().filter(counts).filter_map(|one| one.clone().problem(node.name.clone()))
+        })
+    }
+}

@@ -1,0 +1,39 @@
+//! The nodes that have told this leader that they are about to stop (`on_stop = "leave"`).
+
+use disco_model::base::ids::NodeId;
+use std::collections::BTreeMap;
+
+/// The leader waits this long for further departures. So a cluster that is stopped as a whole keeps all its voters.
+const GATHERS_MS: u64 = 500;
+/// A departure counts for this long after its last mention. By then the node is lost, or it runs again.
+const COUNTS_MS: u64 = 20_000;
+
+/// For each node, when it has said so first and last.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Departures(BTreeMap<NodeId, (u64, u64)>);
+
+impl Departures {
+    pub(crate) fn hear(&mut self, node: NodeId, departs: bool, now: u64) {
+        self.0.retain(|other, (_, last)| *last + COUNTS_MS > now && (departs || *other != node));
+        if departs {
+            self.0.entry(node).or_insert((now, now)).1 = now;
+        }
+    }
+
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
+        self.0.contains_key(&node)
+    }
+
+    /// When this leader first heard that the node departs.
+    pub(in crate::logic::plan) fn since(&self, node: NodeId) -> Option<u64> {
+        self.0.get(&node).map(|(first, _)| *first)
+    }
+
+    pub(in crate::logic::plan) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn are_gathering(&self, now: u64) -> bool {
+        self.0.values().map(|(first, _)| *first).max().is_some_and(|first| first + GATHERS_MS > now)
+    }
+}

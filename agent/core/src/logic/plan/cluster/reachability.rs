@@ -1,0 +1,171 @@
+//! Remembers which nodes the leader can connect to, and which nodes can connect to the leader's advertised address.
+//!
+//! An attempt to connect also fails if the node has just stopped. So a failure counts only if the node sent a message shortly before.
+//! A node is considered unreachable only after the second failure that counts, unless it has just joined.
+
+use crate::logic::state::State;
+use disco_model::{base::ids::NodeId, cluster::node::NodeRecord, io::Obstacle};
+use std::collections::BTreeMap;
+
+/// How long the leader waits before it tests a node again after a successful connection attempt.
+const TEST_AGAIN_MS: u64 = 60_000;
+/// How long the leader waits before it tests a node again after a failed connection attempt.
+const RETRY_MS: u64 = 2_000;
+/// A node that has sent a message within this time counts as alive. Every node sends a report each second if it hears nothing from the
+/// leader.
+pub(super) const ALIVE_WITHIN_MS: u64 = 2_500;
+/// A node that has failed to reach the leader's address for this long counts as unreachable. Nodes try that address again every 10 s.
+const NO_WAY_BACK_MS: u64 = 15_000;
+
+/// Which nodes this leader can connect to, and which of them can connect back.
+#[derive(Clone, Debug, Default)]
+pub struct Reach {
+    known: BTreeMap<NodeId, Known>,
+    /// The nodes that cannot reach the leader at its address, and since when.
+    no_way_back: BTreeMap<NodeId, u64>,
+}
+
+#[derive(Clone, Debug)]
+struct Known {
+    /// The tested address.
+    address: String,
+    tested_at: u64,
+    /// True if an attempt succeeded, and at most one failure has been recorded since then.
+    is_reached: bool,
+    /// The time of the first failure that was recorded after the last success.
+    failed_since: Option<u64>,
+    obstacle: Option<Obstacle>,
+    /// True if some other call to the node has failed since the last attempt to connect.
+    is_doubted: bool,
+}
+
+/// The result of an attempt to connect to a node.
+#[derive(Clone, Debug)]
+pub struct Attempt {
+    pub address: String,
+    /// `None`: the attempt has succeeded.
+    pub obstacle: Option<Obstacle>,
+    /// Whether the node has just joined. One failure is then enough; otherwise the status would show the node as healthy until the
+    /// second attempt.
+    pub is_new: bool,
+}
+
+impl Reach {
+    /// Records the result of an attempt. `heard_at`: when the node last sent a message.
+    pub fn tested(&mut self, node: NodeId, attempt: Attempt, heard_at: u64, now: u64) {
+        let Attempt { address, obstacle, is_new } = attempt;
+        let new =
+            || Known { address: address.clone(), tested_at: now, is_reached: false, failed_since: None, obstacle: None, is_doubted: false };
+        let known = self.known.entry(node).or_insert_with(new);
+        if known.address != address {
+            *known = new();
+        }
+        (known.tested_at, known.is_doubted) = (now, false);
+        match obstacle {
+            None => (known.is_reached, known.failed_since, known.obstacle) = (true, None, None),
+            // The node may have stopped.
+            Some(_) if heard_at + ALIVE_WITHIN_MS < now => (known.failed_since, known.obstacle) = (None, None),
+            Some(obstacle) => {
+                if known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some() || is_new {
+                    (known.is_reached, known.obstacle) = (false, Some(obstacle));
+                }
+            }
+        }
+    }
+
+    /// Records that a call to the node has failed, so that the node is tested again after `RETRY_MS` instead of a minute.
+    pub(crate) fn doubt(&mut self, node: NodeId) {
+        if let Some(known) = self.known.get_mut(&node) {
+            known.is_doubted = true;
+        }
+    }
+
+    pub(crate) fn way_back(&mut self, node: NodeId, is_there: bool, now: u64) {
+        if is_there {
+            self.no_way_back.remove(&node);
+        } else {
+            self.no_way_back.entry(node).or_insert(now);
+        }
+    }
+
+    /// Whether this leader has connected to the node, and the node also reaches the leader.
+    pub(crate) fn is_reached(&self, node: NodeId) -> bool {
+        self.known.get(&node).is_some_and(|known| known.is_reached) && !self.no_way_back.contains_key(&node)
+    }
+
+    /// Returns the time since which the node has failed to reach the leader's address. Returns `None` until the failure has lasted for
+    /// `NO_WAY_BACK_MS`.
+    pub(super) fn no_way_back(&self, node: NodeId, now: u64) -> Option<u64> {
+        self.no_way_back.get(&node).copied().filter(|since| since + NO_WAY_BACK_MS <= now)
+    }
+
+    /// Why the leader cannot connect to the node, and since when; `None` if no such failure is known.
+    pub fn obstacle(&self, node: &NodeRecord) -> Option<(Obstacle, u64)> {
+        let known = self.known.get(&node.id).filter(|known| known.address == node.address)?;
+        Some((known.obstacle?, known.failed_since?))
+    }
+
+    /// Forgets the nodes that no longer exist.
+    pub fn watch(&mut self, state: &State) {
+        self.known.retain(|node, _| state.nodes.contains_key(node));
+        self.no_way_back.retain(|node, _| state.nodes.contains_key(node));
+    }
+
+    pub(in crate::logic::plan) fn is_due(&self, node: &NodeRecord, now: u64) -> bool {
+        self.known.get(&node.id).filter(|known| known.address == node.address).is_none_or(|known| {
+            let wait_ms = if known.is_reached && known.failed_since.is_none() && !known.is_doubted { TEST_AGAIN_MS } else { RETRY_MS };
+            known.tested_at + wait_ms <= now
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(2);
+
+    fn attempt(obstacle: Option<Obstacle>) -> Attempt {
+        Attempt { address: "a:1".into(), obstacle, is_new: false }
+    }
+
+    fn failures(reach: &mut Reach, times: &[(u64, u64)]) {
+        for (now, heard_at) in times {
+            reach.tested(NODE, attempt(Some(Obstacle::NoConnection)), *heard_at, *now);
+        }
+    }
+
+    #[test]
+    fn a_node_counts_as_unreachable_only_after_two_failures() {
+        let mut reach = Reach::default();
+        reach.tested(NODE, attempt(None), 0, 0);
+        failures(&mut reach, &[(10_000, 9_500)]);
+        assert!(reach.is_reached(NODE));
+        failures(&mut reach, &[(12_000, 11_500)]);
+        assert!(!reach.is_reached(NODE));
+        reach.tested(NODE, attempt(None), 13_000, 14_000);
+        assert!(reach.is_reached(NODE));
+    }
+
+    #[test]
+    fn a_new_leader_does_not_trust_its_first_failure() {
+        let mut reach = Reach::default();
+        failures(&mut reach, &[(10_000, 9_990)]);
+        assert_eq!(reach.known[&NODE].obstacle, None);
+    }
+
+    #[test]
+    fn a_new_node_counts_as_unreachable_after_one_failure() {
+        let mut reach = Reach::default();
+        reach.tested(NODE, Attempt { is_new: true, ..attempt(Some(Obstacle::NoConnection)) }, 9_990, 10_000);
+        assert_eq!(reach.known[&NODE].obstacle, Some(Obstacle::NoConnection));
+    }
+
+    #[test]
+    fn a_node_that_has_stopped_does_not_count_as_unreachable() {
+        let mut reach = Reach::default();
+        reach.tested(NODE, attempt(None), 0, 0);
+        failures(&mut reach, &[(10_000, 9_000), (12_000, 9_000), (14_000, 9_000), (16_000, 15_900)]);
+        assert!(reach.is_reached(NODE), "a node that has just returned should still count as reached");
+    }
+}

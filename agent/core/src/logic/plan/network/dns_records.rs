@@ -1,0 +1,81 @@
+//! The DNS records of public names, as this leader has set them since its term began.
+
+use crate::logic::plan::{State, retries::Tries};
+use core::net::IpAddr;
+use disco_model::{
+    network::dns::{DnsProvider, ROUTE53},
+    projects::{project::Project, secret::SecretName},
+};
+use std::collections::BTreeMap;
+
+/// Maximum wait between two tries to set the records of a name.
+const WAIT_MS_MAX: u64 = 120_000;
+/// Records are set again after this long, in case something else has changed them.
+const REPEAT_MS: u64 = 3_600_000;
+
+#[derive(Clone, Debug, Default)]
+pub struct DnsRecords {
+    by_name: BTreeMap<String, OfName>,
+    made: Made,
+}
+
+/// The configuration that was used to set the records: the provider, the version of cluster.js, and the login.
+type Made = (Option<DnsProvider>, u64, Option<String>);
+
+#[derive(Clone, Debug, Default)]
+struct OfName {
+    /// The addresses that were last set for the name, and when they were set.
+    addresses: Option<(Vec<IpAddr>, u64)>,
+    tries: Tries,
+    /// Why the last try failed.
+    failure: Option<String>,
+}
+
+impl DnsRecords {
+    /// Called before each plan. Returns false if the DNS configuration has changed, for example because the user has corrected the function
+    /// in cluster.js that sets DNS records. Then all records must be set again.
+    pub(in crate::logic::plan) fn watch(&mut self, state: &State) -> bool {
+        let secret = if state.settings.dns == Some(DnsProvider::Provider) { disco_model::projects::secret::PROVIDER } else { ROUTE53 };
+        let login = state.source_of(&SecretName::new(Project::FIRST, secret));
+        let made = (state.settings.dns, state.script.applied, login);
+        let is_same = self.made == made;
+        let is_known = |name: &String| state.dns_names.as_ref().is_some_and(|names| names.contains(name));
+        self.by_name.retain(|name, _| is_same && (is_known(name) || state.is_published_by_function(name)));
+        self.made = made;
+        is_same
+    }
+
+    /// Whether this leader has recently set exactly these addresses for the name.
+    pub fn are(&self, name: &str, addresses: &[IpAddr], now: u64) -> bool {
+        let set = self.by_name.get(name).and_then(|records| records.addresses.as_ref());
+        set.is_some_and(|(set, at)| set == addresses && at + REPEAT_MS > now)
+    }
+
+    /// Whether this leader has tried to set the records of the name, successfully or not.
+    pub(crate) fn were_tried(&self, name: &str) -> bool {
+        self.by_name.contains_key(name)
+    }
+
+    /// The earliest time for the next attempt to set the name's records.
+    pub fn due(&self, name: &str) -> u64 {
+        self.by_name.get(name).map_or(0, |records| records.tries.not_before)
+    }
+
+    /// Stores the outcome of an attempt to set the records. After a failure, the next try waits 1 s, then 2 s, 4 s … 2 min.
+    pub fn set(&mut self, name: &str, addresses: Vec<IpAddr>, outcome: Result<(), String>, now: u64) {
+        let records = self.by_name.entry(name.to_owned()).or_default();
+        match outcome {
+            Ok(()) => *records = OfName { addresses: Some((addresses, now)), ..OfName::default() },
+            Err(why) => {
+                records.tries.not_before = now + records.tries.fail(WAIT_MS_MAX);
+                // After a failure, it is not known which records the provider has.
+                (records.addresses, records.failure) = (None, Some(why));
+            }
+        }
+    }
+
+    /// The names whose records could not be set, and why.
+    pub fn failures(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.by_name.iter().filter_map(|(name, records)| Some((name.as_str(), records.failure.as_deref()?)))
+    }
+}

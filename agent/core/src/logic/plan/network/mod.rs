@@ -1,0 +1,8 @@
+//! The network: addresses, links, ports, public names and certificates.
+
+pub(super) mod address_attachment;
+pub(super) mod certificates;
+pub(super) mod dns;
+pub(super) mod dns_records;
+pub(super) mod public_address;
+pub(super) mod renewal_advice;

@@ -1,0 +1,62 @@
+//! Keeps the cluster's public address on a ready node that serves visitors.
+//!
+//! Moving the address breaks all connections that use it. So the address stays on its machine while that machine is suitable, even if the
+//! leader changes. The plan only lists the suitable machines. The provider knows which machine has the address, and moves the address if
+//! that machine is not in the list.
+
+use crate::logic::plan::{Call, CallKey, Decision, PlanInput};
+use disco_model::{
+    cluster::node::{NodeRecord, NodeState},
+    machines::instance::{InstanceDesired, InstanceState, ProviderView, parameter},
+    problem::Problem,
+};
+
+pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    let Some(address) = input.state.launch.get(parameter::ADDRESS).filter(|address| !address.is_empty()) else { return };
+    if input.state.destroying || !input.observed.may_call(CallKey::Attach, input.now.mono) {
+        return;
+    }
+    let ids = suitable_machines(input);
+    if !ids.is_empty() && !input.observed.attachment.is_among(&ids, input.now.mono) {
+        decisions.push(Decision::Call(Call::Attach { ids, address: address.clone() }));
+    }
+}
+
+/// The machines that are eligible for the address, best first.
+///
+/// Nodes that serve visitors come first. Within that group, managers come before workers, because the `disco` command also uses the address
+/// and talks only to managers.
+fn suitable_machines(input: &PlanInput) -> Vec<String> {
+    let state = input.state;
+    let ranked = |node: &NodeRecord| {
+        let machine = state.instance_of(node.id)?;
+        let runs = machine.desired == InstanceDesired::Running && machine.state == InstanceState::Running;
+        let is_usable = runs && input.is_alive(node) && !state.is_leaving(node);
+        let rank = (!state.serves_public_names(node.id), node.member.is_none(), node.state == NodeState::Draining);
+        // A new leader does not know yet which nodes have died. It prefers itself, and then the nodes that it has heard from.
+        let order = (node.id != input.me, !input.observed.has_heard(node.id), machine.ordinal);
+        Some((rank, order, machine.id.clone().filter(|_| is_usable)?))
+    };
+    let mut all: Vec<_> = state.nodes.values().filter_map(ranked).collect();
+    all.sort_unstable();
+    let best = all.first().map(|(rank, ..)| *rank);
+    all.into_iter().filter(|(rank, ..)| Some(*rank) == best).map(|(.., id)| id).collect()
+}
+
+pub(in crate::logic::plan) fn problem(input: &PlanInput) -> Option<Problem> {
+    let why = input.observed.attachment.failure()?;
+    Some(Problem::PublicAddressFails { why: why.into() })
+}
+
+/// The launch parameters, and the addresses at which clients outside of the provider's network reach the cluster.
+pub(crate) fn provider_view(input: &PlanInput) -> ProviderView {
+    let public = |node: &NodeRecord| {
+        let found = input.observed.found(input.state.instance_of(node.id)?.operation)?;
+        Some((node.id, found.public_address.clone().filter(|address| !address.is_empty())?))
+    };
+    ProviderView {
+        launch: input.state.launch.clone(),
+        cluster_address: input.observed.attachment.address().map(str::to_owned),
+        node_addresses: input.state.nodes.values().filter_map(public).collect(),
+    }
+}

@@ -1,0 +1,656 @@
+//! What this leader has observed since its term began: when each node last sent a message, what the provider reported, and which calls
+//! are in progress.
+//!
+//! A new leader starts without this data on purpose, and makes its own observations.
+
+use super::{
+    cluster::{
+        conditions::Conditions,
+        reachability::{Attempt, Reach},
+    },
+    services::{failed_starts::FailedStarts, rebalance::Steadiness},
+    volumes::{disk_space, disk_space::RoomSteps, host_paths::HostPaths},
+};
+use crate::logic::{
+    plan::{
+        machines::{launches::Launches, provider_polling::Pace},
+        network::{address_attachment::Attachment, dns_records::DnsRecords},
+        retries::Tries,
+        volumes::disk_calls::DiskCalls,
+    },
+    state::State,
+};
+use disco_model::{
+    base::{
+        ids::{MemberId, NodeId, OperationId},
+        limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
+    },
+    cluster::{condition::RoomStep, node::TaskUsers},
+    command::Command,
+    machines::instance::{InstanceSeen, InstanceState},
+    services::{migration::migrated_by, service_record::Rollout, task::TaskState},
+    volumes::volume::VolumeChange,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A call that gets no answer for this long is forgotten, so that it can be made again.
+const CALL_FORGOTTEN_AFTER_MS: u64 = 180_000;
+const BACKOFF_MAX_MS: u64 = 30_000;
+/// Each attempt to prune reads much, and a bucket may forbid it for good.
+const PRUNE_BACKOFF_MAX_MS: u64 = 6 * 3_600_000;
+/// An instance is marked as unlisted once the provider has omitted it from this many consecutive answers, over a period of at least
+/// `UNLISTED_AFTER_MS`. One answer is not enough, because EC2 lists a new machine only after a delay.
+const UNLISTED_AFTER: u32 = 3;
+const UNLISTED_AFTER_MS: u64 = 10_000;
+/// Maximum wait between two checks of an unfinished certificate order, or of a public name that does not resolve to this cluster.
+const ORDER_WAIT_MS_MAX: u64 = 120_000;
+/// How often the leader checks which pushed images are unused.
+const LOOK_AT_IMAGES_MS: u64 = 60_000;
+/// After a request to remove its own node, a leader keeps trying for this long to give its seat to another node. This is longer than the
+/// client's retry interval.
+const STEP_DOWN_FOR_MS: u64 = 10_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CallKey {
+    Launch(OperationId),
+    Describe,
+    Measure,
+    Start(OperationId),
+    Stop(OperationId),
+    Terminate(OperationId),
+    EndTwin(OperationId),
+    Attach,
+    AddMember(MemberId),
+    RemoveMember(MemberId),
+    Test(NodeId),
+    DeleteVolume(u64),
+    /// Keyed by the volume's number.
+    CopyVolume(u64),
+    /// By the repository's number.
+    Prune(u64),
+    LookAtPaths(NodeId),
+    /// By the volume's number and the disk's turn.
+    Disk(u64, u64),
+    Disks,
+    /// Only one step of a certificate order is under way at a time.
+    Certificate,
+    /// DNS records are set for only one name at a time.
+    Dns,
+}
+
+impl CallKey {
+    fn forgotten_after_ms(self) -> u64 {
+        if matches!(self, CallKey::CopyVolume(_) | CallKey::Prune(_)) { COPY_MS_MAX } else { CALL_FORGOTTEN_AFTER_MS }
+    }
+}
+
+/// The provider's newest information about an instance, beyond what the state records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Found {
+    pub id: Option<String>,
+    pub address: String,
+    /// `InstanceSeen::public_address`. `None` until the provider has described the instance.
+    pub public_address: Option<String>,
+    pub state: Option<InstanceState>,
+    pub problem: String,
+    /// In bytes.
+    pub memory: Option<u64>,
+    pub zone: Option<String>,
+    /// The provider does not list the instance. That does not prove that the instance has ended: providers sometimes omit machines
+    /// temporarily, and with another account's credentials no machine is visible.
+    pub unlisted: bool,
+    absent: u32,
+    absent_since: u64,
+}
+
+/// An instance that is recorded in the state, to be compared with the provider's answer.
+#[derive(Clone, Debug)]
+pub struct Known {
+    pub operation: OperationId,
+    pub id: Option<String>,
+    /// True if the instance's node has sent messages recently, or if the provider has not answered the launch call yet. In either case, the
+    /// instance's absence from the provider's answer proves nothing.
+    pub expected: bool,
+    /// The address of the instance's node, once a node has joined from it.
+    pub node_address: Option<String>,
+}
+
+/// The launches that the provider has refused since the last successful launch.
+#[derive(Clone, Debug, Default)]
+struct Refusals {
+    count: u32,
+    last_at: u64,
+    not_before: u64,
+    why: String,
+}
+
+/// The memory size that a node reports, and since when it has reported this value.
+#[derive(Clone, Copy, Debug)]
+struct Claim {
+    memory: u64,
+    since: u64,
+}
+
+/// The rollout of a service's new version.
+#[derive(Clone, Copy, Debug)]
+struct Rolling {
+    version: u64,
+    /// From when this leader measures the rollout.
+    since: u64,
+    /// The highest percentage that a download of the image has reached.
+    fetched: u8,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Observed {
+    /// Monotonic time at which this leader began to lead.
+    pub since: u64,
+    heard: BTreeMap<NodeId, u64>,
+    unreachable: BTreeSet<NodeId>,
+    reach: Reach,
+    under_way: BTreeMap<CallKey, (u64, u64)>,
+    found: BTreeMap<OperationId, Found>,
+    tries: BTreeMap<CallKey, Tries>,
+    added_members: BTreeSet<MemberId>,
+    removed_members: BTreeSet<MemberId>,
+    described_at: Option<u64>,
+    pub pace: Pace,
+    /// When a list last showed a change, or this leader began to change a machine.
+    stirred_at: u64,
+    /// The machines that were launched twice for one decision, each with the operation of that launch. See `twins()`.
+    twins: Vec<(OperationId, String)>,
+    /// Whether the last list had two machines of one launch, even if it is not known yet which of them stays.
+    has_twins: bool,
+    pub attachment: Attachment,
+    rolling: BTreeMap<String, Rolling>,
+    /// Instances that are being billed, but had no live record in the state when the provider was last asked.
+    strays: Vec<(OperationId, String)>,
+    /// Like `strays`, but an instance stays in this list after the call to terminate it has begun.
+    unaccounted: Vec<OperationId>,
+    pub launches: Launches,
+    pub gauges: super::services::gauges::Gauges,
+    pub(super) machines_needed: super::machines::spare_nodes::MachinesNeeded,
+    refusals: Refusals,
+    claims: BTreeMap<NodeId, Claim>,
+    round_trips: BTreeMap<NodeId, u32>,
+    task_users: BTreeMap<NodeId, TaskUsers>,
+    /// The voters as this leader sees them, and when the set last changed.
+    voters: Vec<MemberId>,
+    voters_since: u64,
+    step_down_asked_at: Option<u64>,
+    /// Pushed images that no service needs: when each was pushed, and since when this leader has seen it unused.
+    unused_images: BTreeMap<String, (u64, u64)>,
+    images_looked_at: Option<u64>,
+    /// For each public name, the back-off before the next step of its certificate order.
+    orders: BTreeMap<String, Tries>,
+    pub(crate) advice: super::network::renewal_advice::Advice,
+    pub(crate) departures: super::cluster::departures::Departures,
+    pub dns: DnsRecords,
+    pub disks: DiskCalls,
+    /// The newest kind of command that every node understands, and when this value last changed.
+    kinds: Option<(u32, u64)>,
+    next_call: u64,
+    pub conditions: Conditions,
+    pub(super) failed_starts: FailedStarts,
+    pub host_paths: HostPaths,
+    pub(super) steadiness: Steadiness,
+    pub(super) room_steps: RoomSteps,
+    /// By repository: why it was not pruned.
+    pub(super) prune_failures: BTreeMap<u64, String>,
+    /// Up to when this leader's time is in the state. See `VolumeChange::Waited`.
+    pub(super) waited_until: u64,
+}
+
+impl Observed {
+    pub fn new(since: u64) -> Observed {
+        Observed { since, stirred_at: since, waited_until: since, ..Observed::default() }
+    }
+
+    pub fn hear(&mut self, node: NodeId, now: u64) {
+        self.heard.insert(node, now);
+        self.unreachable.remove(&node);
+    }
+
+    /// When this leader last received a message from the node. If it has received none yet, the time when it began to lead.
+    pub(crate) fn heard_at(&self, node: NodeId) -> u64 {
+        self.heard.get(&node).copied().unwrap_or(self.since)
+    }
+
+    /// Records whether the node is about to stop.
+    pub fn hear_departure(&mut self, node: NodeId, departs: bool, now: u64) {
+        self.departures.hear(node, departs, now);
+    }
+
+    pub(crate) fn has_heard(&self, node: NodeId) -> bool {
+        self.heard.contains_key(&node)
+    }
+
+    pub fn set_unreachable(&mut self, node: NodeId) {
+        self.reach.doubt(node);
+        self.unreachable.insert(node);
+    }
+
+    pub fn is_unreachable(&self, node: NodeId) -> bool {
+        self.unreachable.contains(&node)
+    }
+
+    /// Records whether the node could be called at this address.
+    pub fn tested(&mut self, node: NodeId, attempt: Attempt, now: u64) {
+        self.reach.tested(node, attempt, self.heard_at(node), now);
+    }
+
+    /// Records whether the node can connect to this leader at the address that the leader advertises.
+    pub(crate) fn record_way_back(&mut self, node: NodeId, has_way_back: bool, now: u64) {
+        self.reach.way_back(node, has_way_back, now);
+    }
+
+    pub fn reach(&self) -> &Reach {
+        &self.reach
+    }
+
+    /// Records the round-trip time of the node's reports, as measured by the node itself.
+    pub fn record_round_trip(&mut self, node: NodeId, round_trip_ms: u32) {
+        self.round_trips.insert(node, round_trip_ms);
+    }
+
+    pub fn round_trip_ms(&self, node: NodeId) -> Option<u32> {
+        self.round_trips.get(&node).copied()
+    }
+
+    /// Records which Unix users run the node's tasks, according to the node itself.
+    pub fn runs_tasks_as(&mut self, node: NodeId, users: TaskUsers) {
+        self.task_users.insert(node, users);
+    }
+
+    pub fn task_users(&self) -> &BTreeMap<NodeId, TaskUsers> {
+        &self.task_users
+    }
+
+    /// Called with the current voters before each plan.
+    pub fn watch_voters(&mut self, voters: Vec<MemberId>, now: u64) {
+        if self.voters != voters {
+            (self.voters, self.voters_since) = (voters, now);
+        }
+    }
+
+    /// When the set of voters last changed; `None` before the first plan.
+    pub(crate) fn voters_since(&self) -> Option<u64> {
+        (!self.voters.is_empty()).then_some(self.voters_since)
+    }
+
+    /// Called before each plan with the newest kind of command that every node understands.
+    pub fn watch_kinds(&mut self, kinds: u32, now: u64) {
+        if self.kinds.is_none_or(|(known, _)| known != kinds) {
+            self.kinds = Some((kinds, now));
+        }
+    }
+
+    /// The newest kind of command that every node has understood for at least this long.
+    pub(crate) fn kinds_known_for(&self, ms: u64, now: u64) -> Option<u32> {
+        self.kinds.filter(|(_, since)| since + ms <= now).map(|(kinds, _)| kinds)
+    }
+
+    /// When the value passed to `watch_kinds` last changed.
+    pub(crate) fn kinds_since(&self) -> Option<u64> {
+        self.kinds.map(|(_, since)| since)
+    }
+
+    /// Records that an administrator asked at `now` to remove the leader's node.
+    pub fn ask_to_step_down(&mut self, now: u64) {
+        self.step_down_asked_at = Some(now);
+    }
+
+    /// Whether the leader must give its seat to another node that can take it. A waiting client keeps repeating its request to remove the
+    /// leader's node, so the result becomes false soon after the client stops waiting.
+    pub(crate) fn was_asked_to_step_down(&self, now: u64) -> bool {
+        self.step_down_asked_at.is_some_and(|since| since + STEP_DOWN_FOR_MS > now)
+    }
+
+    pub(crate) fn is_under_way(&self, key: CallKey) -> bool {
+        self.under_way.contains_key(&key)
+    }
+
+    /// Whether the call may be made now: it is not under way, and its back-off has passed.
+    pub(crate) fn may_call(&self, key: CallKey, now: u64) -> bool {
+        !self.is_under_way(key) && self.tries.get(&key).is_none_or(|t| t.not_before <= now)
+    }
+
+    pub fn begin(&mut self, key: CallKey, now: u64) -> u64 {
+        self.under_way.retain(|key, (_, since)| *since + key.forgotten_after_ms() > now);
+        let changes_machine =
+            matches!(key, CallKey::Launch(_) | CallKey::Start(_) | CallKey::Stop(_) | CallKey::Terminate(_) | CallKey::Attach);
+        // A call that fails again and again is no news.
+        if changes_machine && !self.tries.contains_key(&key) {
+            self.stirred_at = now;
+        }
+        match key {
+            CallKey::EndTwin(operation) => self.twins.retain(|(twin, _)| *twin != operation),
+            CallKey::Launch(operation) => self.launches.called(operation),
+            CallKey::Terminate(operation) => self.strays.retain(|(stray, _)| *stray != operation),
+            _ => {}
+        }
+        self.next_call += 1;
+        self.under_way.insert(key, (self.next_call, now));
+        self.next_call
+    }
+
+    /// Ends the call with this id. Returns its key, and when it began.
+    pub fn end(&mut self, id: u64) -> Option<(CallKey, u64)> {
+        let key = self.under_way.iter().find(|(_, (call, _))| *call == id).map(|(key, (_, since))| (*key, *since))?;
+        self.under_way.remove(&key.0);
+        Some(key)
+    }
+
+    pub(crate) fn end_key(&mut self, key: CallKey) -> bool {
+        self.under_way.remove(&key).is_some()
+    }
+
+    /// Delays the next attempt of a failed call: by 1 s, then 2 s, 4 s … 30 s.
+    pub(crate) fn back_off(&mut self, key: CallKey, now: u64) {
+        let tries = self.tries.entry(key).or_default();
+        tries.not_before = now + tries.fail(BACKOFF_MAX_MS);
+    }
+
+    pub(crate) fn tries_of(&self, key: CallKey) -> u32 {
+        self.tries.get(&key).map_or(0, |tries| tries.failed)
+    }
+
+    pub fn succeeded(&mut self, key: CallKey) {
+        self.tries.remove(&key);
+    }
+
+    /// Records that the provider refused a launch that began at `began`. The next launch waits 1 s, then 2 s, 4 s … 5 min. Refusals of
+    /// launches that were under way at the same time count as a single refusal.
+    pub fn launch_refused(&mut self, why: String, began: u64, now: u64) {
+        if self.refusals.count > 0 && began < self.refusals.last_at {
+            return;
+        }
+        let count = self.refusals.count + 1;
+        let wait_ms = (500u64 << count.min(10)).min(LAUNCH_WAIT_MS_MAX);
+        self.refusals = Refusals { count, last_at: now, not_before: now + wait_ms, why };
+    }
+
+    pub fn launch_worked(&mut self) {
+        self.refusals = Refusals::default();
+    }
+
+    /// If the provider refused the last launch, returns its reason.
+    pub fn refusal(&self) -> Option<&str> {
+        (self.refusals.count > 0).then_some(self.refusals.why.as_str())
+    }
+
+    pub fn may_launch(&self, now: u64) -> bool {
+        self.refusals.not_before <= now
+    }
+
+    /// The memory that a node reports, once it has reported the same value for long enough.
+    pub fn claimed_memory(&self, node: NodeId, now: u64) -> Option<u64> {
+        self.claims.get(&node).filter(|claim| claim.since + CLAIM_WAITS_MS <= now).map(|claim| claim.memory)
+    }
+
+    pub fn found(&self, operation: OperationId) -> Option<&Found> {
+        self.found.get(&operation)
+    }
+
+    pub fn find(&mut self, operation: OperationId) -> &mut Found {
+        self.found.entry(operation).or_default()
+    }
+
+    /// Records the provider's list of machines. `began` is the time at which the list was requested.
+    pub fn described(&mut self, seen: &[InstanceSeen], known: &[Known], began: u64) {
+        self.described_at = Some(began);
+        let is_known = |seen: &InstanceSeen| known.iter().any(|k| seen.operation == Some(k.operation));
+        let billed = |seen: &&InstanceSeen| seen.state != InstanceState::Terminated && !is_known(seen);
+        self.strays = seen.iter().filter(billed).filter_map(|seen| Some((seen.operation?, seen.id.clone()))).collect();
+        self.unaccounted = self.strays.iter().map(|(operation, _)| *operation).collect();
+        (self.twins, self.has_twins) = (Vec::new(), false);
+        for Known { operation, id, expected, node_address } in known {
+            let found = self.found.entry(*operation).or_default();
+            let matches = |s: &&InstanceSeen| s.operation == Some(*operation) || (id.is_some() && Some(&s.id) == id.as_ref());
+            // A cloud without idempotency keys may have made two machines. Only one can join, and that one stays.
+            let alive = || seen.iter().filter(matches).filter(|seen| seen.state != InstanceState::Terminated);
+            let joined = alive().find(|seen| Some(&seen.address) == node_address.as_ref());
+            self.has_twins |= alive().count() > 1;
+            self.twins
+                .extend(alive().filter(|seen| joined.is_some_and(|kept| kept.id != seen.id)).map(|seen| (*operation, seen.id.clone())));
+            let recorded = || seen.iter().find(|seen| Some(&seen.id) == id.as_ref());
+            match joined.or_else(recorded).or_else(|| alive().next()).or_else(|| seen.iter().find(matches)) {
+                Some(seen) => {
+                    if found.state != Some(seen.state) {
+                        self.stirred_at = self.stirred_at.max(began);
+                    }
+                    (found.absent, found.unlisted) = (0, false);
+                    found.memory = seen.memory.or(found.memory);
+                    found.zone.clone_from(&seen.zone);
+                    found.id = Some(seen.id.clone());
+                    found.address = seen.address.clone();
+                    found.public_address = Some(seen.public_address.clone());
+                    found.state = Some(seen.state);
+                }
+                None if *expected => (found.absent, found.unlisted) = (0, false),
+                None => {
+                    if found.absent == 0 {
+                        found.absent_since = began;
+                    }
+                    found.absent += 1;
+                    found.unlisted = found.absent >= UNLISTED_AFTER && found.absent_since + UNLISTED_AFTER_MS <= began;
+                }
+            }
+        }
+        self.found.retain(|operation, _| known.iter().any(|k| k.operation == *operation));
+    }
+
+    /// Instances that are being billed, but had no live record in the state when the provider was last asked. The plan decides which of
+    /// them belong to this cluster and must end.
+    pub fn strays(&self) -> &[(OperationId, String)] {
+        &self.strays
+    }
+
+    /// Second machines of launches whose node runs on another machine.
+    pub(super) fn twins(&self) -> &[(OperationId, String)] {
+        &self.twins
+    }
+
+    pub(super) fn has_twins(&self) -> bool {
+        self.has_twins
+    }
+
+    pub(super) fn stirred_at(&self) -> u64 {
+        self.stirred_at
+    }
+
+    /// Machines that are being billed, but had no live record when the provider was last asked.
+    pub(crate) fn unaccounted(&self) -> &[OperationId] {
+        &self.unaccounted
+    }
+
+    /// Called with the state before each plan: forgets data about nodes, members and instances that no longer exist.
+    pub fn watch(&mut self, state: &State, now: u64) {
+        self.round_trips.retain(|node, _| state.nodes.contains_key(node));
+        self.task_users.retain(|node, _| state.nodes.contains_key(node));
+        self.heard.retain(|node, _| state.nodes.contains_key(node));
+        self.unreachable.retain(|node| state.nodes.contains_key(node));
+        self.reach.watch(state);
+        self.launches.watch(state);
+        self.gauges.watch(state);
+        self.machines_needed.watch(state, now);
+        let has_seat = |member: &MemberId| state.node_of_member(*member).is_some();
+        self.added_members.retain(has_seat);
+        self.removed_members.retain(has_seat);
+        let strays = &self.strays;
+        self.tries.retain(|key, tries| match key {
+            _ if tries.not_before > now => true,
+            CallKey::Describe | CallKey::Measure | CallKey::Attach | CallKey::Certificate | CallKey::Dns | CallKey::Disks => true,
+            CallKey::EndTwin(operation) => state.instances.contains_key(operation),
+            CallKey::Disk(number, turn) => state.disk(*number).is_some_and(|disk| disk.turn == *turn),
+            CallKey::AddMember(member) | CallKey::RemoveMember(member) => has_seat(member),
+            CallKey::Test(node) | CallKey::LookAtPaths(node) => state.nodes.contains_key(node),
+            CallKey::Prune(number) => state.repository(*number).is_some_and(|copies| copies.pruning.is_some()),
+            CallKey::DeleteVolume(number) | CallKey::CopyVolume(number) => {
+                let is_it = |volume: u64| volume == *number;
+                state.given_up_volumes().any(|volume| is_it(volume.record.number))
+                    || state.repositories().any(|(repository, copies)| is_it(repository) || is_it(copies.volume))
+                    || state.standby_by_number(*number).is_some()
+            }
+            CallKey::Launch(operation) | CallKey::Start(operation) | CallKey::Stop(operation) | CallKey::Terminate(operation) => {
+                state.instances.contains_key(operation) || strays.iter().any(|(stray, _)| stray == operation)
+            }
+        });
+        self.claims.retain(|node, _| state.nodes.contains_key(node));
+        for node in state.nodes.values() {
+            let claim = self.claims.entry(node.id).or_insert(Claim { memory: node.memory, since: now });
+            if claim.memory != node.memory {
+                *claim = Claim { memory: node.memory, since: now };
+            }
+        }
+        self.orders.retain(|_, tries| tries.not_before + ORDER_WAIT_MS_MAX > now);
+        if !self.dns.watch(state) {
+            // Ignore the result of any call that was made with the old DNS configuration.
+            self.end_key(CallKey::Dns);
+        }
+        self.watch_rollouts(state, now);
+        self.watch_images(state, now);
+        self.watch_nodes(state, now);
+    }
+
+    fn watch_nodes(&mut self, state: &State, now: u64) {
+        self.conditions.watch(state);
+        self.failed_starts.watch(state, now);
+        self.steadiness.watch(state, |node| self.conditions.is_broken(node), now);
+        self.prune_failures.retain(|number, _| state.repository(*number).is_some_and(|copies| copies.pruning.is_some()));
+        let is_busy =
+            |node| state.repositories().any(|(_, copies)| copies.node() == Some(node) && (copies.is_over || copies.pruning.is_some()));
+        self.room_steps.watch(state, |node| disk_space::wanted(self.conditions.of(node)), is_busy);
+    }
+
+    /// Called with each command that this leader proposes.
+    pub fn proposed(&mut self, command: &Command, now: u64) {
+        match command {
+            Command::NodeRoom { node, step: RoomStep::Version | RoomStep::Copies } => {
+                self.room_steps.taken(*node, disk_space::wanted(self.conditions.of(*node)).unwrap_or(0));
+            }
+            Command::Volume(VolumeChange::Waited(_)) => self.waited_until = now,
+            _ => {}
+        }
+    }
+
+    /// Ends the call to prune. Returns whether it was under way.
+    pub(crate) fn pruned(&mut self, repository: u64, failure: Option<String>, now: u64) -> bool {
+        let key = CallKey::Prune(repository);
+        if !self.end_key(key) {
+            return false;
+        }
+        if failure.is_none() {
+            self.succeeded(key);
+        }
+        self.prune_failures.remove(&repository);
+        self.prune_failures.extend(failure.map(|why| (repository, why)));
+        // Wait even after a success, until its entry is applied.
+        let tries = self.tries.entry(key).or_default();
+        tries.not_before = now + tries.fail(PRUNE_BACKOFF_MAX_MS);
+        true
+    }
+
+    fn watch_images(&mut self, state: &State, now: u64) {
+        if self.images_looked_at.is_some_and(|at| now < at + LOOK_AT_IMAGES_MS) {
+            return;
+        }
+        self.images_looked_at = Some(now);
+        let before = std::mem::take(&mut self.unused_images);
+        let needed = state.needed_images();
+        for (name, image) in state.pushed_images().filter(|(name, _)| !needed.contains(*name)) {
+            let same = before.get(name).filter(|(pushed, _)| *pushed == image.pushed_ms);
+            self.unused_images.insert(name.to_owned(), *same.unwrap_or(&(image.pushed_ms, now)));
+        }
+    }
+
+    /// When this leader first noticed that this pushed image is unused.
+    pub(crate) fn image_unused_since(&self, name: &str) -> Option<u64> {
+        self.unused_images.get(name).map(|(_, since)| *since)
+    }
+
+    fn watch_rollouts(&mut self, state: &State, now: u64) {
+        let rolls = |name: &String| {
+            state
+                .services
+                .get(name)
+                .filter(|service| service.roll == Rollout::InProgress && service.halt.is_none())
+                .map(|service| service.version)
+        };
+        self.rolling.retain(|name, rolling| rolls(name) == Some(rolling.version));
+        // The search for the members of a quorum takes a look at all services.
+        let is_any_out = state.services.values().any(|service| service.roll == Rollout::InProgress && state.is_out(service));
+        let is_any_prepared = !state.awaited_volumes().is_empty() || state.services.keys().any(|name| migrated_by(name).is_some());
+        for name in state.services.keys() {
+            if let Some(version) = rolls(name) {
+                let rolling = self.rolling.entry(name.clone()).or_insert(Rolling { version, since: now, fetched: 0 });
+                // The deadline of an update does not include the time to fetch images, because a large image could use up all of the time
+                // by itself. But a task fetches again after each failure, so a further try counts unless it gets further than all before.
+                for seen in state.tasks_of(name).filter(|task| task.wanted).map(|task| &task.seen) {
+                    let is_first_try = seen.error.is_empty() && (seen.restarts == 0 || seen.state == TaskState::Running);
+                    if let Some(percent) = seen.fetched.filter(|percent| is_first_try || *percent > rolling.fetched) {
+                        (rolling.since, rolling.fetched) = (now, rolling.fetched.max(percent));
+                    }
+                }
+                // Nor does it include the updates of the other members of a quorum, or the copies and migrations before its own update and
+                // before those that it waits for.
+                let service = &state.services[name];
+                let is_queued = state.waits_for_build(service).is_some();
+                if is_queued || (is_any_out && state.awaits_its_turn(service)) || (is_any_prepared && state.is_held_back(service)) {
+                    rolling.since = now;
+                }
+            }
+        }
+    }
+
+    /// When this leader first saw that this version is being rolled out and no image is being fetched for it.
+    pub(crate) fn rolling_since(&self, service: &str, version: u64) -> Option<u64> {
+        self.rolling.get(service).filter(|rolling| rolling.version == version).map(|rolling| rolling.since)
+    }
+
+    /// The earliest time for the next step of this name's certificate order.
+    pub(crate) fn order_due(&self, name: &str) -> u64 {
+        self.orders.get(name).map_or(0, |tries| tries.not_before)
+    }
+
+    /// How many consecutive steps of this name's certificate order made no progress.
+    pub(crate) fn order_tries(&self, name: &str) -> u32 {
+        self.orders.get(name).map_or(0, |tries| tries.failed)
+    }
+
+    /// Records that a step of the certificate order made no progress. The next step waits for `wait_ms`, or by default 1 s, then 2 s, 4 s …
+    /// 2 min.
+    pub(crate) fn order_waits(&mut self, name: &str, wait_ms: Option<u64>, now: u64) {
+        let tries = self.orders.entry(name.to_owned()).or_default();
+        let own_ms = tries.fail(ORDER_WAIT_MS_MAX);
+        tries.not_before = now + wait_ms.unwrap_or(own_ms);
+    }
+
+    pub(crate) fn order_pauses(&mut self, name: &str, until: u64) {
+        self.orders.entry(name.to_owned()).or_default().not_before = until;
+    }
+
+    pub(crate) fn order_moved(&mut self, name: &str) {
+        self.orders.remove(name);
+    }
+
+    pub(crate) fn described_at(&self) -> Option<u64> {
+        self.described_at
+    }
+
+    pub fn member_added(&mut self, member: MemberId) {
+        self.added_members.insert(member);
+    }
+
+    pub fn is_added(&self, member: MemberId) -> bool {
+        self.added_members.contains(&member)
+    }
+
+    pub fn member_removed(&mut self, member: MemberId) {
+        self.removed_members.insert(member);
+    }
+
+    pub(crate) fn is_removed_member(&self, member: MemberId) -> bool {
+        self.removed_members.contains(&member)
+    }
+}

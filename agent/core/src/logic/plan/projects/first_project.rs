@@ -1,0 +1,21 @@
+//! Judges a project for a cluster that does not exist yet, as its first leader will.
+
+use super::exposure::dead_links;
+use crate::logic::state::State;
+use disco_model::projects::{
+    project::Project,
+    script::{Declaration, ModuleSet},
+};
+
+/// Returns the warnings.
+///
+/// # Errors
+/// Why the leader would refuse the declaration.
+pub fn check_first_project(declaration: Declaration) -> Result<Vec<String>, String> {
+    let (state, project, set) = (State::without_nodes(), Project::FIRST, ModuleSet::default());
+    let mut declared = declaration.with_full_names(&project);
+    state.complete(&project, &mut declared, true);
+    state.check_declaration(&project, &declared, &set, &state.secret_changes(&project, &set, false), false)?;
+    state.with_settings(&declared.settings)?;
+    Ok(dead_links(&state, &project, &declared))
+}

@@ -1,0 +1,8 @@
+//! Projects: what a folder applies, with its versions, scripts, keys, secrets, builds and deploys.
+
+pub(super) mod changes;
+pub(super) mod data_notes;
+pub(super) mod exposure;
+pub(super) mod first_project;
+pub(super) mod interruptions;
+pub(super) mod users;

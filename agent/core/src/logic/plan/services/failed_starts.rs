@@ -1,0 +1,85 @@
+//! Finds the nodes that cannot start a service although it runs elsewhere, or has run before.
+//!
+//! A node's test of itself knows only some causes. This rule needs none: it compares nodes. So a mistake in a new version moves nothing.
+
+use crate::logic::state::State;
+use disco_model::{
+    base::ids::NodeId,
+    problem::Problem,
+    services::{
+        task::{TaskNumber, TaskRecord},
+        task_note::TaskNote,
+    },
+};
+use std::collections::BTreeMap;
+
+/// A new task moves after failing for this long, which is before its update would stop.
+const NEW_MOVES_AFTER_MS: u64 = 5_000;
+/// A task that has run would leave its own files behind, so it gets more time.
+const OLD_MOVES_AFTER_MS: u64 = 30_000;
+/// For this long, the service's tasks prefer other nodes.
+const AVOIDED_MS: u64 = 600_000;
+/// The problem outlasts the next attempt, so that it is not posted as solved in between.
+const NAMED_MS: u64 = AVOIDED_MS + 120_000;
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::logic::plan) struct FailedStarts {
+    failing_since: BTreeMap<TaskNumber, u64>,
+    /// By service and node: when a start has last failed, and why.
+    failures: BTreeMap<String, BTreeMap<NodeId, (u64, String)>>,
+}
+
+impl FailedStarts {
+    pub(in crate::logic::plan) fn watch(&mut self, state: &State, now: u64) {
+        self.failing_since.retain(|number, _| state.tasks.get(number).is_some_and(fails_to_start));
+        for task in state.tasks.values().filter(|task| fails_to_start(task)) {
+            let since = *self.failing_since.entry(task.number).or_insert(now);
+            let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
+            if since + wait_ms <= now && is_proven(state, task) {
+                self.failures.entry(task.service.clone()).or_default().insert(task.node, (now, task.seen.error.clone()));
+            }
+        }
+        self.failures.retain(|service, nodes| {
+            nodes.retain(|node, (at, _)| {
+                let has_started = |task: &TaskRecord| task.wanted && task.is_up() && task.seen.pid != 0;
+                let is_mended = state.tasks_of(service).filter(|task| task.node == *node).last().is_some_and(has_started);
+                now < *at + NAMED_MS && state.nodes.contains_key(node) && !is_mended
+            });
+            !nodes.is_empty() && state.services.contains_key(service)
+        });
+    }
+
+    pub(super) fn avoids(&self, service: &str, node: NodeId, now: u64) -> bool {
+        self.failures.get(service).and_then(|nodes| nodes.get(&node)).is_some_and(|(at, _)| now < at + AVOIDED_MS)
+    }
+
+    /// Whether the task should move, if another node fits.
+    pub(in crate::logic::plan) fn is_stuck(&self, task: &TaskRecord, now: u64) -> bool {
+        let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
+        self.failing_since.get(&task.number).is_some_and(|since| since + wait_ms <= now) && self.avoids(&task.service, task.node, now)
+    }
+
+    /// While no task of a service runs, the service's own problem says why.
+    pub(in crate::logic::plan) fn problems<'a>(&'a self, state: &'a State) -> impl Iterator<Item = Problem> + 'a {
+        let running = self.failures.iter().filter(|(service, _)| state.tasks_of(service).any(|task| task.wanted && task.is_up()));
+        running.flat_map(move |(service, nodes)| {
+            let left =
+                nodes.iter().filter(move |(node, _)| !state.tasks_of(service).any(|task| task.node == **node && fails_to_start(task)));
+            left.filter_map(move |(node, (_, why))| {
+                Some(Problem::StartFails { node: state.nodes.get(node)?.name.clone(), service: service.clone(), why: why.clone() })
+            })
+        })
+    }
+}
+
+/// A download that makes progress is no failure, although the note of the last attempt is still there.
+fn fails_to_start(task: &TaskRecord) -> bool {
+    let has_note = matches!(task.seen.note, Some(TaskNote::NotStarted | TaskNote::ImageNotFetched));
+    task.wanted && has_note && !task.is_up() && task.seen.pid == 0 && task.seen.fetched.is_none_or(|percent| percent == 0)
+}
+
+/// Whether the task's version is known to start.
+fn is_proven(state: &State, task: &TaskRecord) -> bool {
+    state.services.get(&task.service).is_some_and(|service| service.last_completed == Some(task.version))
+        || state.tasks_of(&task.service).any(|other| other.version == task.version && other.node != task.node && other.started)
+}

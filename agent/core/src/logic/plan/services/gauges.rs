@@ -1,0 +1,135 @@
+//! Turns the counters of the nodes into the number of tasks that each service with a range of `replicas` needs.
+//!
+//! More tasks need two measurements in a row. Fewer tasks need a margin, during all of `down_after`. What was not measured counts as
+//! needed: the time before this leader, and nodes that do not answer.
+
+use crate::logic::{plan::peak::Peak, state::State};
+use disco_model::{
+    base::{ids::NodeId, units::cores},
+    cluster::node::{NodeRecord, NodeState},
+    machines::{
+        load::{Counters, ReplicaRange},
+        node_image::is_volunteer,
+    },
+    services::{
+        service_record::ServiceRecord,
+        task::{TaskRecord, TaskState},
+    },
+};
+use std::collections::BTreeMap;
+
+/// A task stops only if the others then stay within this part of their load.
+const MARGIN_PERCENT: u64 = 80;
+/// A node is named in the status when this many measurements in a row have lacked it.
+const SILENT_AFTER: u32 = 4;
+
+type Reading = BTreeMap<NodeId, Counters>;
+
+#[derive(Clone, Debug, Default)]
+pub struct Gauges {
+    pub(super) measured_at: Option<u64>,
+    /// Has only the tasks that were running: a program that starts is busy without any load.
+    last: Reading,
+    pub(in crate::logic::plan) services: BTreeMap<String, Gauge>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::logic::plan) struct Gauge {
+    /// By the last two measurements.
+    needs: [u32; 2],
+    peak: Peak,
+    /// The range and the number of tasks at the last measurement.
+    known: Option<(ReplicaRange, u32)>,
+    /// The last measurement, for people.
+    pub(in crate::logic::plan) load: String,
+    silent: Option<(NodeId, u32)>,
+}
+
+/// The services that follow the load now. A stopped one keeps its tasks, with their files.
+pub(super) fn following(state: &State) -> impl Iterator<Item = (&ServiceRecord, ReplicaRange)> {
+    let free = state.services.values().filter(|service| service.replicas_by_hand.is_none() && service.halt.is_none());
+    free.filter_map(|service| Some((service, service.spec().replica_range()?)))
+}
+
+pub(super) fn measured_nodes(state: &State) -> impl Iterator<Item = &NodeRecord> {
+    state.nodes.values().filter(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
+}
+
+impl Gauges {
+    pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
+        if self.measured_at.is_some() && following(state).next().is_none() {
+            *self = Gauges::default();
+        }
+    }
+
+    /// `reading` lacks the nodes that have not answered.
+    pub fn measured(&mut self, state: &State, mut reading: BTreeMap<NodeId, Counters>, now: u64) {
+        let runs = |task: &TaskRecord| task.seen.state == TaskState::Running;
+        reading.values_mut().for_each(|counters| counters.busy_us.retain(|task, _| state.tasks.get(task).is_some_and(runs)));
+        let mut before = std::mem::take(&mut self.services);
+        for (service, range) in following(state) {
+            let mut gauge = before.remove(&service.name).unwrap_or_default();
+            gauge.record(state, service, range, [&self.last, &reading], now);
+            self.services.insert(service.name.clone(), gauge);
+        }
+        (self.last, self.measured_at) = (reading, Some(now));
+    }
+}
+
+impl Gauge {
+    fn record(&mut self, state: &State, service: &ServiceRecord, range: ReplicaRange, readings: [&Reading; 2], now: u64) {
+        let (spec, count) = (service.spec(), state.desired(service));
+        let (mut need, mut kept, mut texts) = (0, 0, Vec::new());
+        let mut add = |load: u64, each: u64, unmeasured: u32| {
+            let tasks = |percent: u64| u32::try_from(load.saturating_mul(100).div_ceil(each.max(1) * percent)).unwrap_or(u32::MAX);
+            (need, kept) = (need.max(tasks(100)), kept.max(tasks(MARGIN_PERCENT).saturating_add(unmeasured)));
+        };
+        if let Some(percent) = range.cpu_percent {
+            let busy = |task: &TaskRecord| per_second(readings, task.node, |counters| counters.busy_us.get(&task.number).copied());
+            let busy_us = state.tasks_of(&service.name).filter_map(busy).fold(0, u64::saturating_add);
+            let unmeasured = state.tasks_of(&service.name).filter(|task| task.wanted && busy(task).is_none()).count();
+            let milli = spec.reserved().cpus_milli.filter(|milli| *milli > 0).or(spec.cpus_milli).unwrap_or(1_000);
+            add(busy_us, u64::from(milli) * 10 * u64::from(percent), unmeasured as u32);
+            texts.push(format!("{} cpus", cores(busy_us / 1_000)));
+        }
+        if let Some(each) = range.requests {
+            // A volunteer gets no visitors, whatever it says.
+            let milli = |counters: &Counters| Some(counters.requests.get(&service.name).map_or(0, |count| count.saturating_mul(1_000)));
+            let rates = || measured_nodes(state).filter(|node| !is_volunteer(node)).map(|node| per_second(readings, node.id, milli));
+            let rate = rates().flatten().fold(0, u64::saturating_add);
+            // One node may get all visitors.
+            add(rate, u64::from(each) * 1_000, if rates().any(|rate| rate.is_none()) { count } else { 0 });
+            texts.push(format!("{} requests/s", rate / 1_000));
+        }
+        let is_familiar = self.known.replace((range, count)).is_some_and(|before| before.0 == range && before.1 >= count);
+        self.peak.record(if is_familiar { kept.min(range.max) } else { count }, now, range.down_after_ms);
+        (self.needs, self.load) = ([self.needs[1], need], texts.join(" and "));
+        let matters = |node: &NodeId| {
+            (range.requests.is_some() && !is_volunteer(&state.nodes[node])) || state.tasks_of(&service.name).any(|task| task.node == *node)
+        };
+        let silent = measured_nodes(state).map(|node| node.id).filter(|node| !readings[1].contains_key(node)).find(matters);
+        self.silent = silent.map(|node| (node, self.silent.map_or(0, |(_, times)| times).saturating_add(1)));
+    }
+
+    pub(in crate::logic::plan) fn need(&self) -> u32 {
+        self.needs[0].min(self.needs[1])
+    }
+
+    /// The number of tasks for a service that has `count` now.
+    pub(in crate::logic::plan) fn wanted(&self, range: ReplicaRange, count: u32) -> u32 {
+        if self.known != Some((range, count)) {
+            return count;
+        }
+        count.min(self.peak.highest()).max(self.need()).clamp(range.min, range.max)
+    }
+
+    pub(super) fn silent_node(&self) -> Option<NodeId> {
+        self.silent.filter(|(_, times)| *times >= SILENT_AFTER).map(|(node, _)| node)
+    }
+}
+
+/// `None`: a reading lacks the counter, or it has begun again.
+fn per_second(readings: [&Reading; 2], node: NodeId, counter: impl Fn(&Counters) -> Option<u64>) -> Option<u64> {
+    let (old, new) = (readings[0].get(&node)?, readings[1].get(&node)?);
+    counter(new)?.checked_sub(counter(old)?)?.saturating_mul(1_000).checked_div(new.at_ms.checked_sub(old.at_ms)?)
+}

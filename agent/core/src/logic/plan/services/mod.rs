@@ -1,0 +1,14 @@
+//! Services and their tasks: images, placement, health and updates.
+
+pub(super) mod failed_starts;
+pub(super) mod gauges;
+pub(super) mod images;
+pub(super) mod migrations;
+pub(super) mod one_off_tasks;
+pub mod placement;
+pub(super) mod problems;
+pub(super) mod rebalance;
+pub(super) mod replica_range;
+pub(super) mod rollout;
+pub(super) mod schedules;
+pub(super) mod task_status;

@@ -1,0 +1,509 @@
+//! Chooses the node for a task: a node that has room and the right labels, and that runs the fewest copies of the service.
+//!
+//! If no node is suitable, the error message contains the reason. The filters run one
+//! after the other, and the filter that excludes the last remaining node determines the reason.
+
+use super::failed_starts::FailedStarts;
+use crate::logic::{
+    plan::{
+        PlanInput,
+        cluster::{conditions::Conditions, manager_score::ZONE},
+        volumes::host_paths::HostPaths,
+    },
+    state::{State, has_labels},
+};
+use disco_model::{
+    base::{
+        ids::NodeId,
+        limits::TASKS_PER_NODE_MAX,
+        units::{cores, size},
+    },
+    cluster::{condition::Condition, node::NodeRecord},
+    projects::project::Project,
+    services::{
+        service::{PortSpec, Reserve, ServiceSpec},
+        service_record::Rollout,
+        task::{TaskRecord, TaskState},
+    },
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// The free resources of the nodes. They shrink as tasks are placed within one plan.
+#[derive(Clone)]
+pub struct FreeCapacity<'a> {
+    state: &'a State,
+    slots: BTreeMap<NodeId, Slot<'a>>,
+    /// The node of each volume, including the volumes that this plan creates.
+    volumes: BTreeMap<&'a str, NodeId>,
+    /// For a service whose network others share: the node with their volumes.
+    guests: BTreeMap<&'a str, NodeId>,
+    /// The number of tasks in the cluster.
+    tasks: usize,
+    /// Without it, all nodes count as sound.
+    observed: Option<NodeHealth<'a>>,
+}
+
+#[derive(Clone)]
+struct Slot<'a> {
+    node: &'a NodeRecord,
+    /// Negative if the reservations of the node's tasks add up to more than the node has.
+    memory_free: i128,
+    cpus_free_milli: i128,
+    /// Fixed ports in use.
+    ports: Vec<&'a PortSpec>,
+    tasks: usize,
+    /// The volumes that tasks on this node still use, as pairs of service name and volume name.
+    volumes: Vec<(&'a str, &'a str)>,
+    /// True if tasks still run on the node whose service an earlier release has removed. The state no longer contains their spec, so it is
+    /// not known which resources they use.
+    is_unclear: bool,
+    /// Size of the orders that the node gets for its tasks, in bytes.
+    orders_bytes: usize,
+    /// Number of wanted tasks that have not failed, by service and version.
+    runs: BTreeMap<(&'a str, u64), usize>,
+}
+
+/// What the leader knows about nodes beyond the state.
+#[derive(Clone, Copy, Debug)]
+struct NodeHealth<'a> {
+    conditions: &'a Conditions,
+    failed_starts: &'a FailedStarts,
+    host_paths: &'a HostPaths,
+    now: u64,
+}
+
+impl<'a> FreeCapacity<'a> {
+    pub fn new(state: &'a State) -> FreeCapacity<'a> {
+        let open = state.nodes.values().filter(|n| state.takes_tasks(n));
+        let slot = |node: &'a NodeRecord| Slot {
+            node,
+            memory_free: node.offer().room.memory.unwrap_or(node.memory).into(),
+            cpus_free_milli: node.offer().room.cpus_milli.map_or(i128::from(node.cpus) * 1000, i128::from),
+            ports: Vec::new(),
+            tasks: 0,
+            volumes: Vec::new(),
+            is_unclear: false,
+            orders_bytes: 0,
+            runs: BTreeMap::new(),
+        };
+        let volumes = state.volumes().map(|(name, volume)| (name, volume.node)).collect();
+        let of_guest = |spec: &'a ServiceSpec| Some((spec.network_owner()?, spec.data().find_map(|name| state.volume(name))?.node));
+        let guests = state.services.values().filter_map(|service| of_guest(service.spec())).collect();
+        let mut room = FreeCapacity {
+            state,
+            guests,
+            observed: None,
+            tasks: state.tasks.len(),
+            slots: open.map(|n| (n.id, slot(n))).collect(),
+            volumes,
+        };
+        let mut weights = BTreeMap::new();
+        for task in state.tasks.values() {
+            room.count(task, &mut weights);
+        }
+        room
+    }
+
+    /// Like `new`, for tasks that are to start now.
+    pub(in crate::logic::plan) fn observed(input: &PlanInput<'a>) -> FreeCapacity<'a> {
+        let (seen, now) = (input.observed, input.now.mono);
+        let health = NodeHealth { conditions: &seen.conditions, failed_starts: &seen.failed_starts, host_paths: &seen.host_paths, now };
+        FreeCapacity { observed: Some(health), ..FreeCapacity::new(input.state) }
+    }
+
+    /// Whether a task of the service may well fail on this node.
+    pub(super) fn is_doubtful(&self, service: &str, node: NodeId) -> bool {
+        let lacks_port = self.state.ports_in_use(service, node).next().is_some();
+        lacks_port
+            || self.observed.is_some_and(|observed| {
+                observed.failed_starts.avoids(service, node, observed.now)
+                    || observed.conditions.of(node).iter().any(Condition::is_system_disk_full)
+            })
+    }
+
+    /// A task uses its resources until its node reports that it ended, whether the task is wanted or not.
+    fn count(&mut self, task: &'a TaskRecord, weights: &mut BTreeMap<(&'a str, u64), usize>) {
+        let Some(slot) = self.slots.get_mut(&task.node) else { return };
+        slot.tasks += 1;
+        let state: &'a State = self.state;
+        let spec = state.spec_of(task);
+        match spec {
+            Some(spec) if task.removed.is_some() => slot.orders_bytes += spec.weight(),
+            Some(spec) => slot.orders_bytes += *weights.entry((&task.service, task.version)).or_insert_with(|| spec.weight()),
+            None => slot.is_unclear |= !task.seen.state.ended(),
+        }
+        if let Some(spec) = spec.filter(|_| !task.seen.state.ended()) {
+            slot.take(&task.service, spec);
+        }
+        if task.wanted && task.seen.state != TaskState::Failed {
+            *slot.runs.entry((&task.service, task.version)).or_default() += 1;
+        }
+    }
+
+    /// Reserves room for one task of the service, on any suitable node. If `among` is set, only that node is considered.
+    ///
+    /// # Errors
+    /// Why no node is suitable, as one sentence.
+    pub fn place(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, among: Option<NodeId>) -> Result<NodeId, String> {
+        if let Some(why) =
+            self.state.waits_for_nodes().or_else(|| self.state.waits_for_move(spec)).or_else(|| self.state.lacks_address(service, spec))
+        {
+            return Err(why);
+        }
+        if let Some(other) = self.state.fills_first(service, spec) {
+            return Err(format!("the files of {other} must first move into their volume"));
+        }
+        if self.tasks >= self.state.capacity().tasks {
+            return Err(format!("the cluster has {} tasks already, the most it takes", self.tasks));
+        }
+        let choose = |among| self.choose(service, version, spec, self.candidates(spec, among)?);
+        let node = match self.node_of_volumes(spec)? {
+            None => {
+                let among = self.node_of_guests(service, version, spec).or(among);
+                let near = self.node_of_neighbours(spec).filter(|_| among.is_none());
+                near.and_then(|node| choose(Some(node)).ok()).map_or_else(|| choose(among), Ok)?
+            }
+            Some(node) => choose(Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?,
+        };
+        let slot = self.slots.get_mut(&node).expect("it was chosen among the slots");
+        self.tasks += 1;
+        slot.tasks += 1;
+        slot.orders_bytes += spec.weight();
+        slot.take(service, spec);
+        *slot.runs.entry((service, version)).or_default() += 1;
+        self.volumes.extend(spec.data().map(|name| (name, node)));
+        Ok(node)
+    }
+
+    /// Reserves room on this node for one task of the service, regardless of where the service's volumes are now.
+    ///
+    /// # Errors
+    /// Why the node is not suitable.
+    pub fn reserve(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, node: NodeId) -> Result<(), String> {
+        self.choose(service, version, spec, self.slots.get(&node).into_iter().collect())?;
+        self.slots.entry(node).and_modify(|slot| slot.take(service, spec));
+        for name in spec.data() {
+            self.volumes.entry(name).and_modify(|at| *at = node);
+        }
+        Ok(())
+    }
+
+    /// Frees the resources of a task as if it had ended, so that the caller can test what would fit afterwards.
+    pub fn without(&mut self, task: &'a TaskRecord) {
+        let Some(slot) = self.slots.get_mut(&task.node).filter(|_| !task.seen.state.ended()) else { return };
+        let state: &'a State = self.state;
+        if let Some(spec) = state.spec_of(task) {
+            slot.tasks -= 1;
+            self.tasks -= 1;
+            slot.orders_bytes -= spec.weight();
+            slot.give_back(&task.service, spec);
+        }
+    }
+
+    /// Frees the ports that old tasks of other services have on this node, and that their updates give up. Two services that swap their
+    /// ports would wait for each other otherwise.
+    pub(super) fn without_old_ports(&mut self, node: NodeId, service: &str) {
+        let (state, Some(slot)): (&'a State, _) = (self.state, self.slots.get_mut(&node)) else { return };
+        for task in state.tasks.on(node).filter(|task| task.service != service && !task.seen.state.ended()) {
+            let other = state.services.get(&task.service).filter(|other| other.roll == Rollout::InProgress && !state.is_held_back(other));
+            let is_given_up = |port: &&PortSpec| other.is_some_and(|other| fixed_ports(other.spec()).all(|new| !new.collides_with(port)));
+            remove_each(&mut slot.ports, state.spec_of(task).into_iter().flat_map(fixed_ports).filter(is_given_up));
+        }
+    }
+
+    /// Places no more tasks on this node.
+    pub(in crate::logic::plan) fn close(&mut self, node: NodeId) {
+        self.slots.remove(&node);
+    }
+
+    /// The capacity that will be free once all stopping tasks have ended.
+    pub(crate) fn after_ends(&self) -> FreeCapacity<'a> {
+        let mut room = self.clone();
+        self.state.tasks.values().filter(|task| !task.wanted).for_each(|task| room.without(task));
+        // By that time, the tasks of removed services will have ended, too.
+        room.slots.values_mut().for_each(|slot| slot.is_unclear = false);
+        room
+    }
+
+    /// The node on which a service must run because its volumes are there; `None`: any node.
+    ///
+    /// # Errors
+    /// The volumes are on different nodes, or their node does not accept tasks.
+    pub(crate) fn node_of_volumes(&self, spec: &ServiceSpec) -> Result<Option<NodeId>, String> {
+        let merged = self.state.merges_into(spec).map(|merge| merge.from.as_str());
+        let mut found = spec.data().chain(merged).filter_map(|name| Some((name, *self.volumes.get(name)?)));
+        let Some((first, node)) = found.next() else { return Ok(None) };
+        if let Some((second, other)) = found.find(|(_, other)| *other != node) {
+            let name = |node: NodeId| self.state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
+            return Err(format!("its volume {first} is on {}, and its volume {second} on {}", name(node), name(other)));
+        }
+        if !self.slots.contains_key(&node) {
+            return Err(format!("its volume {first} is on {}", self.state.why_not_there(node)));
+        }
+        Ok(Some(node))
+    }
+
+    /// The node of a volume that is tied to the new volumes of this spec through other services. If `a` and `b` share a volume, and `b` and
+    /// `c` share another one, `b` can run only if `a` and `c` have the same node.
+    fn node_of_neighbours(&self, spec: &ServiceSpec) -> Option<NodeId> {
+        let mut open: Vec<&str> = spec.data().collect();
+        let mut seen: BTreeSet<&str> = open.iter().copied().collect();
+        while let Some(name) = open.pop() {
+            if let Some(node) = self.volumes.get(name) {
+                return Some(*node);
+            }
+            let users = self.state.services.values().map(|service| service.spec()).filter(|spec| spec.data().any(|data| data == name));
+            open.extend(users.flat_map(ServiceSpec::data).filter(|data| seen.insert(*data)));
+        }
+        None
+    }
+
+    /// Returns a text that names the volume that ties the service to this node.
+    fn bound(&self, spec: &ServiceSpec, node: NodeId) -> String {
+        let volume = spec.data().find(|name| self.volumes.get(name) == Some(&node)).unwrap_or_default();
+        format!("its volume {volume} is on {}", self.slots[&node].node.name)
+    }
+
+    /// Whether a task on the node still uses a volume that a new task of the service needs. Two tasks may use one volume at the same time
+    /// only if they belong to different services, and both services still declare the volume, or if the service asks for that.
+    fn is_in_use(&self, slot: &Slot, service: &str, spec: &ServiceSpec) -> bool {
+        let declares = |user: &str, name: &str| self.state.services.get(user).is_some_and(|s| s.spec().data().any(|data| data == name));
+        let is_alone = spec.update.shares_data.is_none() && !spec.shares_volumes_among_tasks();
+        let is_rival = |user: &str, name: &str| if user == service { is_alone } else { !declares(user, name) };
+        let blocks = |(user, name): &(&str, &str)| spec.data().any(|data| data == *name) && is_rival(user, name);
+        let is_merged = |(_, name): &(&str, &str)| self.state.merges_into(spec).any(|merge| merge.from == *name);
+        slot.volumes.iter().any(|used| blocks(used) || is_merged(used))
+    }
+
+    /// Where the only task of this service belongs, because services in its network have their volumes there. `None` if it cannot go there.
+    pub(super) fn node_of_guests(&self, service: &str, version: u64, spec: &ServiceSpec) -> Option<NodeId> {
+        let slot = self.slots.get(self.guests.get(service)?)?;
+        let is_free =
+            spec.has_one_task() && self.state.desired(self.state.services.get(service)?) == 1 && self.node_of_neighbours(spec).is_none();
+        // Its old task may have to make room first.
+        let mut then = slot.clone();
+        for task in self.state.tasks_of(service).filter(|task| task.node == slot.node.id && !task.seen.state.ended()) {
+            self.state.spec_of(task).into_iter().for_each(|spec| then.give_back(service, spec));
+        }
+        (is_free && self.choose(service, version, spec, vec![&then]).is_ok()).then_some(slot.node.id)
+    }
+
+    /// The nodes that have the network for a task with this spec.
+    fn candidates(&self, spec: &ServiceSpec, among: Option<NodeId>) -> Result<Vec<&Slot<'a>>, String> {
+        let among = spec.builds_on.or(among);
+        let all = self.slots.values().filter(|s| among.is_none_or(|node| s.node.id == node));
+        let Some(owner) = spec.network_owner() else { return Ok(all.collect()) };
+        let newest = self.state.joinable(owner).filter(|task| among.is_none_or(|node| task.node == node)).map(|task| task.version).max();
+        let nodes: BTreeSet<NodeId> =
+            self.state.joinable(owner).filter(|task| Some(task.version) == newest).map(|task| task.node).collect();
+        let fit: Vec<&Slot> = all.filter(|s| nodes.contains(&s.node.id)).collect();
+        let owner = Project::of(owner).short_name(owner);
+        if fit.is_empty() { Err(format!("it needs the network of {owner}, which runs on no suitable node")) } else { Ok(fit) }
+    }
+
+    /// For each node whose disk is too small for the sizes of its volumes and those that this spec would add: the missing bytes.
+    fn lacking_disk(&self, spec: &ServiceSpec, slots: &[&Slot]) -> BTreeMap<NodeId, u64> {
+        let sized: BTreeMap<&str, u64> = spec.data().filter_map(|name| Some((name, self.state.size_of(name)?))).collect();
+        if sized.is_empty() {
+            return BTreeMap::new();
+        }
+        let mut booked: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for (name, node) in &self.volumes {
+            *booked.entry(*node).or_default() += self.state.size_of(name).unwrap_or(0);
+        }
+        let lack = |node: &NodeRecord| {
+            let added: u64 = sized.iter().filter(|(name, _)| self.volumes.get(*name) != Some(&node.id)).map(|(_, bytes)| bytes).sum();
+            let bytes = (added + booked.get(&node.id).unwrap_or(&0)).saturating_sub(node.offer().room.disk?);
+            (added > 0 && bytes > 0).then_some((node.id, bytes))
+        };
+        slots.iter().filter_map(|slot| lack(slot.node)).collect()
+    }
+
+    fn choose(&self, service: &str, version: u64, spec: &ServiceSpec, mut fit: Vec<&Slot>) -> Result<NodeId, String> {
+        if fit.is_empty() {
+            return Err("no node takes tasks".into());
+        }
+        if self.volumes.len() + spec.data().filter(|name| !self.volumes.contains_key(name)).count() > self.state.capacity().volumes {
+            return Err(self.state.too_many_volumes());
+        }
+        fit.retain(|s| !self.is_in_use(s, service, spec));
+        if fit.is_empty() {
+            return Err("another task that uses its volume has not ended yet".into());
+        }
+        let disks = spec.data().filter(|name| !self.volumes.contains_key(name) && self.state.declared_disk(name).is_some()).count();
+        let mut lack = String::new();
+        fit.retain(|s| disks == 0 || self.state.check_takes_disks(s.node.id, disks).map_err(|why| lack = why).is_ok());
+        if fit.is_empty() {
+            return Err(lack);
+        }
+        fit.retain(|s| has_labels(s.node, spec));
+        if fit.is_empty() {
+            let labels: Vec<String> = spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+            return Err(format!("no node has the labels {}", labels.join(", ")));
+        }
+        fit.retain(|s| spec.deploy.is_none() || !disco_model::machines::node_image::is_volunteer(s.node));
+        if fit.is_empty() {
+            return Err("it gets a deploy certificate, and all suitable nodes are volunteers".into());
+        }
+        fit.retain(|s| self.state.trusts(s.node, spec));
+        if fit.is_empty() {
+            return Err(
+                "it has secrets or volumes, and all suitable nodes are volunteers: `place: { volunteers: true }` allows them".into()
+            );
+        }
+        fit.retain(|s| self.state.is_eligible(s.node, spec));
+        if fit.is_empty() {
+            return Err("it mounts Docker's socket, and no suitable node has `docker` in its disco.toml".into());
+        }
+        fit.retain(|s| self.state.suits(s.node, spec));
+        if fit.is_empty() {
+            let offered = spec.container.iter().filter_map(|container| self.state.architectures_of(&container.image)).flatten();
+            let offered = offered.map(String::as_str).collect::<Vec<_>>().join(" or ");
+            return Err(format!("its image is for {offered}, and no suitable node has that processor"));
+        }
+        if let Some(observed) = self.observed {
+            let name = &fit[0].node.name;
+            fit.retain(|s| !observed.conditions.is_broken(s.node.id));
+            if fit.is_empty() {
+                return Err(format!("node {name} cannot start tasks"));
+            }
+            if spec.host_paths().next().is_some() {
+                let allowed =
+                    observed.host_paths.allowed(self.state, (service, spec), fit.iter().map(|s| s.node.id).collect(), observed.now)?;
+                fit.retain(|s| allowed.contains(&s.node.id));
+            }
+        }
+        fit.retain(|s| s.tasks < TASKS_PER_NODE_MAX);
+        if fit.is_empty() {
+            return Err(format!("each node has {TASKS_PER_NODE_MAX} tasks already"));
+        }
+        let weight = spec.weight();
+        fit.retain(|s| s.orders_bytes + weight <= self.state.capacity().orders_bytes);
+        if fit.is_empty() {
+            return Err(format!(
+                "on each node, the commands and environments of all tasks would together exceed {}",
+                size(self.state.capacity().orders_bytes as u64)
+            ));
+        }
+        fit.retain(|s| !s.node.offer().trouble.is_full);
+        if fit.is_empty() {
+            return Err("each suitable node has used up its share of the disk".into());
+        }
+        // The file of a volume takes only what its data needs, so a disk may be overbooked, unless it is lent.
+        let lacking = self.lacking_disk(spec, &fit);
+        fit.retain(|s| s.node.offer().lent.disk.is_none() || !lacking.contains_key(&s.node.id));
+        if let Some((node, bytes)) = lacking.iter().min_by_key(|(_, bytes)| **bytes).filter(|_| fit.is_empty()) {
+            let name = &self.slots[node].node.name;
+            return Err(format!("no node's `disk` has room for the `size` of its volumes ({name} lacks {})", size(*bytes)));
+        }
+        let reserved = spec.reserved();
+        if reserved != Reserve::default() || !spec.may_overlap() {
+            fit.retain(|s| !s.is_unclear);
+            if fit.is_empty() {
+                return Err("tasks of a removed service have not ended yet on the nodes with enough room".into());
+            }
+        }
+        if let Some(memory) = reserved.memory {
+            let most = fit.iter().max_by_key(|s| s.memory_free).map(|s| (s.memory_free, s.node.name.clone()));
+            fit.retain(|s| s.memory_free >= memory.into());
+            if let Some((free, name)) = most.filter(|_| fit.is_empty()) {
+                return Err(format!("no node has {} free (most is {}, on {name})", size(memory), size(positive(free))));
+            }
+        }
+        if let Some(cpus) = reserved.cpus_milli {
+            let most = fit.iter().max_by_key(|s| s.cpus_free_milli).map(|s| (s.cpus_free_milli, s.node.name.clone()));
+            fit.retain(|s| s.cpus_free_milli >= cpus.into());
+            if let Some((free, name)) = most.filter(|_| fit.is_empty()) {
+                return Err(format!("no node has {} cpus free (most is {}, on {name})", cores(u64::from(cpus)), cores(positive(free))));
+            }
+        }
+        for port in fixed_ports(spec) {
+            fit.retain(|s| !s.ports.iter().any(|used| used.collides_with(port)));
+            // Nodes on one machine have their own addresses, but share each that `at` names.
+            let has_it = |s: &Slot| s.shares_machine() && s.ports.iter().any(|used| used.at.is_some() && used.collides_with(port));
+            if port.at.is_some() && self.slots.values().any(has_it) {
+                fit.retain(|s| !s.shares_machine());
+            }
+            if fit.is_empty() {
+                return Err(format!("port {} is in use on each suitable node", port.public.unwrap_or(port.port)));
+            }
+        }
+        let fellows: BTreeSet<&str> = self.state.fellows(service, spec).map(|fellow| fellow.name.as_str()).collect();
+        // If the only task has stopped first, its node has the new image, or most of its layers.
+        let is_ready = |task: &&TaskRecord| spec.has_one_task() && !task.wanted && task.version != version && !spec.update.start_first;
+        let ready = self.state.tasks_of(service).find(is_ready).map(|task| task.node);
+        // Nodes without the label count as one zone.
+        let mut in_zone: BTreeMap<Option<&String>, usize> = BTreeMap::new();
+        if spec.spread_zones == Some(true) {
+            for slot in self.slots.values() {
+                *in_zone.entry(slot.node.labels.get(ZONE)).or_default() += slot.runs.get(&(service, version)).copied().unwrap_or(0);
+            }
+        }
+        let best = fit.into_iter().min_by_key(|s| {
+            let avoided = s.runs.keys().any(|(name, _)| spec.avoid.iter().any(|avoid| avoid == name));
+            let same = s.runs.get(&(service, version)).copied().unwrap_or(0);
+            // For a new disk, prefer a zone with a second node to which the disk can move.
+            let is_near = |other: &NodeId| *other != s.node.id && self.state.disk_zone(*other) == self.state.disk_zone(s.node.id);
+            let is_alone = disks > 0 && !self.slots.keys().any(is_near);
+            let fellows = s.runs.keys().filter(|(name, _)| fellows.contains(name)).count();
+            // Tasks that are ending do not count: the choice may hold for good.
+            let wanted: usize = s.runs.values().sum();
+            let near = if in_zone.is_empty() { 0 } else { in_zone[&s.node.labels.get(ZONE)] };
+            (
+                (self.is_doubtful(service, s.node.id), is_alone),
+                avoided,
+                near,
+                same,
+                (fellows, lacking.contains_key(&s.node.id)),
+                ready != Some(s.node.id),
+                wanted,
+                s.tasks,
+                Reverse(s.memory_free),
+                s.node.id,
+            )
+        });
+        Ok(best.expect("the last filter left at least one node").node.id)
+    }
+}
+
+impl<'a> Slot<'a> {
+    /// Nodes that reach each other at loopback addresses are on one machine.
+    fn shares_machine(&self) -> bool {
+        self.node.address.parse().is_ok_and(|address: core::net::SocketAddr| address.ip().is_loopback())
+    }
+
+    fn take(&mut self, service: &'a str, spec: &'a ServiceSpec) {
+        self.volumes.extend(spec.data().map(|name| (service, name)));
+        self.memory_free -= i128::from(spec.reserved().memory.unwrap_or(0));
+        self.cpus_free_milli -= i128::from(spec.reserved().cpus_milli.unwrap_or(0));
+        self.ports.extend(fixed_ports(spec));
+    }
+
+    /// The reverse of `take`.
+    fn give_back(&mut self, service: &'a str, spec: &'a ServiceSpec) {
+        remove_each(&mut self.volumes, spec.data().map(|name| (service, name)));
+        self.memory_free += i128::from(spec.reserved().memory.unwrap_or(0));
+        self.cpus_free_milli += i128::from(spec.reserved().cpus_milli.unwrap_or(0));
+        remove_each(&mut self.ports, fixed_ports(spec));
+    }
+}
+
+/// For each item of `which`, removes one equal item from `all`.
+fn remove_each<T: PartialEq>(all: &mut Vec<T>, which: impl Iterator<Item = T>) {
+    for one in which {
+        if let Some(at) = all.iter().position(|known| *known == one) {
+            all.swap_remove(at);
+        }
+    }
+}
+
+fn positive(free: i128) -> u64 {
+    free.try_into().unwrap_or(0)
+}
+
+fn fixed_ports(spec: &ServiceSpec) -> impl Iterator<Item = &PortSpec> {
+    spec.ports.iter().filter(|port| port.public.is_some())
+}

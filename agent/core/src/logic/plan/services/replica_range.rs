@@ -1,0 +1,43 @@
+//! `replicas: { min, max }`: asks for measurements, and sets the number of tasks that `gauges.rs` has found.
+
+use super::gauges::{following, measured_nodes};
+use crate::logic::plan::{Call, CallKey, Decision, PlanInput};
+use disco_model::{command::Command, machines::load::LoadChange, problem::Problem};
+
+pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    let (state, gauges, now) = (input.state, &input.observed.gauges, input.now.mono);
+    let Some(every_ms) = following(state).map(|(_, range)| (range.down_after_ms / 10).clamp(1_000, 10_000)).min() else { return };
+    if gauges.measured_at.is_none_or(|at| at + every_ms <= now) && input.observed.may_call(CallKey::Measure, now) {
+        decisions.push(Decision::Call(Call::Measure(measured_nodes(state).map(|node| (node.id, node.address.clone())).collect())));
+    }
+    for (service, range) in following(state) {
+        let Some(gauge) = gauges.services.get(&service.name) else { continue };
+        let count = gauge.wanted(range, state.desired(service));
+        if count != state.desired(service) {
+            let why = format!("its load is {}", gauge.load);
+            decisions.push(Decision::Propose(Command::Load(LoadChange::Replicas { service: service.name.clone(), count, why })));
+        }
+    }
+}
+
+pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
+    for (service, range) in following(input.state) {
+        let Some(gauge) = input.observed.gauges.services.get(&service.name) else { continue };
+        if gauge.need() > range.max {
+            problems.push(Problem::ReplicasAtMax { service: service.name.clone(), max: range.max });
+        }
+        if let Some(node) = gauge.silent_node().and_then(|node| input.state.nodes.get(&node)) {
+            problems.push(Problem::LoadUnknown { service: service.name.clone(), node: node.name.clone() });
+        }
+    }
+}
+
+pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
+    input.state.services.values().filter_map(|service| {
+        let (name, range) = (&service.name, service.spec().replica_range()?);
+        match service.replicas_by_hand {
+            Some(_) => Some(format!("service {name} was scaled by hand, and follows the load again after `disco apply`")),
+            None => (input.state.desired(service) == range.max).then(|| format!("service {name} is at its `max` of {} tasks", range.max)),
+        }
+    })
+}

@@ -1,0 +1,77 @@
+//! Plans services that have a schedule: starts each run when it is due.
+//!
+//! A run is never retried, even if it fails. The service runs again only at its next scheduled time. A run whose node is lost counts as
+//! failed.
+
+use super::placement::FreeCapacity;
+use crate::logic::plan::PlanInput;
+use disco_model::{
+    cluster::node::NodeState,
+    command::Command,
+    problem::Problem,
+    services::{
+        schedule::{RUNS_AT_ONCE_MAX, Runs},
+        service_record::{Rollout, ServiceRecord},
+        task::TaskRecord,
+    },
+};
+
+/// Plans the runs of one service. If a run is due but cannot begin, returns the reason. Returns `None` if the reason is that too few nodes
+/// are alive, because `cluster/min_nodes.rs` reports that problem.
+pub(in crate::logic::plan) fn plan<'a>(
+    input: &PlanInput<'a>,
+    service: &'a ServiceRecord,
+    room: &mut FreeCapacity<'a>,
+    commands: &mut Vec<Command>,
+) -> Option<String> {
+    let (name, spec, state) = (&service.name, service.spec(), input.state);
+    let none = Runs::default();
+    let runs = service.runs.as_deref().unwrap_or(&none);
+    let forgotten = state.tasks_of(name).filter(|task| task.wanted && !runs.has(task.number));
+    commands.extend(forgotten.map(|task| Command::TaskStop(task.number)));
+    if service.roll != Rollout::Done {
+        commands.push(Command::RolloutEnded { service: name.clone(), version: service.version, roll: Rollout::Done });
+    }
+    let (schedule, now, due_ms) = (spec.schedule.as_ref()?, input.stamp_ms(), runs.next_ms);
+    if due_ms.is_some_and(|due| due > now) {
+        return None;
+    }
+    let next_ms = runs.next_after(now, schedule)?;
+    let going = state.tasks_of(name).filter(|task| goes_on(input, task)).count();
+    let is_full = going >= if schedule.overlap { RUNS_AT_ONCE_MAX } else { 1 };
+    let is_left_out = due_ms.is_none() || service.replicas_by_hand == Some(0) || service.halt.is_some() || is_full;
+    let node = if is_left_out {
+        None
+    } else if state.hold().is_some() {
+        return None;
+    } else if let Some(why) =
+        state.missing_secret(name, spec).or_else(|| service.copies().awaited()).or_else(|| super::migrations::of_another(state, service))
+    {
+        return Some(why);
+    } else {
+        match room.place(name, service.version, spec, None) {
+            Ok(node) => Some(node),
+            Err(why) => return Some(why),
+        }
+    };
+    commands.push(Command::ServiceDue { service: name.clone(), due_ms, next_ms, node });
+    None
+}
+
+/// Whether the task might still be running. Returns false for an unwanted task on a lost node, because that node ends the task when it
+/// comes back.
+fn goes_on(input: &PlanInput, task: &TaskRecord) -> bool {
+    let is_away = input.state.nodes.get(&task.node).is_none_or(|node| node.state == NodeState::Lost);
+    !task.seen.state.ended() && (task.wanted || !is_away)
+}
+
+/// Adds the problems of one service with a schedule. `waits`: why the run that is due cannot begin.
+pub(in crate::logic::plan) fn problems(service: &ServiceRecord, waits: Option<&str>, problems: &mut Vec<Problem>) {
+    let Some(runs) = &service.runs else { return };
+    if let (Some(why), Some(due_ms)) = (waits, runs.next_ms) {
+        problems.push(Problem::RunWaits { service: service.name.clone(), due_ms, why: why.into() });
+    }
+    if let Some(why) = runs.failure() {
+        problems.push(Problem::RunFailed { service: service.name.clone(), why });
+    }
+}

@@ -1,0 +1,14 @@
+//! Volumes: their data, disks, backups, restores and moves.
+
+pub(super) mod backup_problems;
+pub(super) mod backup_schedule;
+pub(super) mod copies;
+pub(super) mod disk_calls;
+pub(super) mod disk_space;
+pub(super) mod disks;
+pub(super) mod host_paths;
+pub(super) mod moves;
+pub(super) mod on_loss;
+pub(super) mod prune;
+pub(super) mod standbys;
+pub(super) mod trash;

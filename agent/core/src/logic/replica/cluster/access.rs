@@ -1,0 +1,75 @@
+//! Tells the drivers (the daemon's I/O layer) which certificates they must accept. The list comes from the newest state or the last answer
+//! to a report.
+
+use crate::logic::replica::{Replica, outbox::Outbox};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::authority::CertificateStatus,
+    io::{Access, Effect},
+};
+use std::sync::Arc;
+
+/// Which certificates the drivers accept, and which they hold.
+#[derive(Default)]
+pub(in crate::logic::replica) struct Trust {
+    /// The list that was last sent to the drivers.
+    access: Option<Arc<Access>>,
+    /// The applied index at which a leader made that list, if only reports have arrived since. They do not change it.
+    pub(in crate::logic::replica) holds_at: Option<u64>,
+    /// The state of this node's certificates, as the drivers report it.
+    certificate_status: Option<CertificateStatus>,
+}
+
+impl Trust {
+    pub(in crate::logic::replica) fn certificate_status(&self) -> Option<CertificateStatus> {
+        self.certificate_status
+    }
+
+    pub(super) fn set_certificate_status(&mut self, status: CertificateStatus) {
+        self.certificate_status = Some(status);
+    }
+
+    fn set_access(&mut self, access: Access, applied: u64, outbox: &mut Outbox) {
+        if self.access.as_deref() != Some(&access) {
+            let access = Arc::new(access);
+            self.access = Some(access.clone());
+            outbox.push(Effect::Changed { index: applied, access: Some(access) });
+        }
+    }
+}
+
+impl Replica {
+    /// Updates the drivers if the list of nodes, their keys, the leader or the CAs have changed. The drivers check
+    /// certificates against this data.
+    pub(in crate::logic::replica) fn refresh_access(&mut self) {
+        self.contact.forget_newer_members(self.applied.index());
+        let index = self.leading.as_ref().map(|_| self.applied.index());
+        if std::mem::replace(&mut self.trust.holds_at, index) == index && index.is_some() {
+            return;
+        }
+        let access = self.access_now();
+        self.trust.set_access(access, self.applied.index(), &mut self.outbox);
+    }
+
+    fn access_now(&self) -> Access {
+        // A node counts as a member as soon as it has an assigned seat. Otherwise, a voter that is still unaware of the membership change
+        // would refuse messages from a candidate that needs its vote.
+        let mut nodes: Vec<(NodeId, Vec<u8>, bool)> =
+            self.state.nodes.values().map(|n| (n.id, n.public_key.clone(), n.member.is_some())).collect();
+        for peer in self.contact.trusted() {
+            match nodes.iter_mut().find(|(id, _, _)| *id == peer.node) {
+                Some(known) => known.2 = true,
+                None => nodes.push((peer.node, peer.public_key.clone(), true)),
+            }
+        }
+        let mut removed: Vec<NodeId> = self.state.removed.iter().copied().collect();
+        removed.extend(self.contact.removed().iter().filter(|id| !self.state.removed.contains(id)));
+        nodes.retain(|(id, _, _)| !removed.contains(id));
+        Access {
+            nodes,
+            removed,
+            leader: self.leader_address(),
+            authorities: self.contact.newest_authorities(&self.state, &self.seat, self.applied.index()),
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! Brings the results of the nodes' tests of themselves to the leader.
+
+use crate::logic::{kinds, replica::Replica};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::condition::{Condition, RoomStep},
+    command::Command,
+    problem::Problem,
+};
+
+impl Replica {
+    pub(in crate::logic::replica) fn handle_conditions(&mut self, list: Vec<Condition>) {
+        let is_stuck = |list: &[Condition]| list.iter().any(|one| one.stops_tasks() || one.is_system_disk_full());
+        if is_stuck(self.contact.conditions.list()) && !is_stuck(&list) {
+            self.tasks.store_orders_again();
+        }
+        self.record_conditions(self.config.node, list.clone());
+        self.contact.conditions.set(list);
+    }
+
+    pub(in crate::logic::replica) fn record_conditions(&mut self, node: NodeId, list: Vec<Condition>) {
+        let Some(leading) = &mut self.leading else { return };
+        let before = leading.observed.conditions.set(node, list.clone(), self.now.mono);
+        for news in list.iter().filter(|one| !before.contains(one)) {
+            match news {
+                Condition::RoomFreed(bytes) if self.state.allows(kinds::PRUNING) => {
+                    self.propose_soon(Command::NodeRoom { node, step: RoomStep::Freed(*bytes) });
+                }
+                Condition::RoomWanted(_) => self.plan_soon(),
+                _ => {}
+            }
+        }
+    }
+
+    /// What a node that does not lead knows about itself.
+    pub(in crate::logic::replica) fn own_problems(&self) -> impl Iterator<Item = Problem> {
+        let own = self.contact.conditions.list().iter().filter(|_| self.leading.is_none());
+        own.filter_map(|one| one.clone().problem(self.config.name.clone()))
+    }
+
+    /// Such a node must not take a seat, because it cannot store a vote.
+    pub(in crate::logic::replica) fn damaged_store(&self) -> Option<Problem> {
+        self.own_problems().find(|problem| matches!(problem, Problem::NodeStoreDamaged { .. }))
+    }
+}

@@ -1,0 +1,418 @@
+//! Keeps a node in contact with the cluster if it receives no messages from the leader: the node sends reports about itself, and the
+//! answers list the managers.
+//!
+//! Raft members get messages from the leader, so they normally send no reports. All other nodes, and members without contact to a leader,
+//! send a report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
+
+use super::{
+    manager_addresses::Moved,
+    node_description::{Description, own_description, own_update},
+    stale_members::{Returning, possible_managers},
+};
+use crate::logic::{
+    raft::Membership,
+    replica::{Config, Replica, reported_list::ToldList},
+    state::State,
+};
+use disco_model::{
+    base::{
+        ids::{MemberId, NodeId, Now},
+        limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
+    },
+    cluster::{authority::Authorities, condition::Condition, node::TaskUsers},
+    io::Effect,
+    network::table::NetworkLimit,
+    query::{ManagerAddress, Peer, Report},
+    services::{docker::DockerSeen, runner::OldProcess, task::Orders},
+};
+use std::collections::BTreeMap;
+
+/// A member that has received no message from a leader for this long sends reports like a worker.
+const LEADER_SILENT_MS: u64 = 2_500;
+/// How often a leader sends a report to lost nodes (`stale_members.rs`).
+const LEADER_ASKS_EVERY_MS: u64 = 3_000;
+/// Stop waiting for the answer to a report after this long.
+const REPORT_FORGOTTEN_AFTER_MS: u64 = 15_000;
+
+#[derive(Debug, Default)]
+pub(in crate::logic::replica) struct Contact {
+    leader: Option<(NodeId, String)>,
+    managers: Vec<Peer>,
+    /// The members according to another member whose log is ahead, and the log index up to which that member has committed.
+    newer_members: Vec<Peer>,
+    newer_members_at: u64,
+    removed: Vec<NodeId>,
+    authorities: Authorities,
+    /// The log index up to which the leader had applied the log when it sent `authorities`.
+    authorities_at: u64,
+    /// The manager that made this node a member. A new member has no state yet, so it trusts and answers this manager until its state lists
+    /// the seats of the other nodes.
+    added_by: Option<NodeId>,
+    /// For each member that is missing from the state: the node that last sent messages as that member.
+    senders: BTreeMap<MemberId, NodeId>,
+    /// Nodes that this node recently failed to reach, and the time of the failure. Error messages name these nodes.
+    silent: BTreeMap<NodeId, u64>,
+    /// Nodes that have a seat in this node's state but report that they have none, and the time of the last such report.
+    seatless: BTreeMap<NodeId, u64>,
+    /// When this node last heard from each member.
+    heard_at: BTreeMap<MemberId, u64>,
+    /// Since when this member has been without a leader.
+    leaderless_since: Option<u64>,
+    next_report: u64,
+    asked_at: Option<u64>,
+    /// When the newest report was sent. An answer may belong to an earlier report, for example after a pause of this process.
+    sent: Option<Now>,
+    /// The round-trip time of reports. It is smoothed, because the first report to a leader also includes the handshake.
+    round_trip_ms: Option<u32>,
+    /// The last leader that answered a report from this process.
+    answered_by: Option<NodeId>,
+    pub(in crate::logic::replica) old_processes: ToldList<OldProcess>,
+    pub(in crate::logic::replica) network_limits: ToldList<NetworkLimit>,
+    pub(in crate::logic::replica) conditions: ToldList<Condition>,
+    pub(in crate::logic::replica) docker: Option<Box<DockerSeen>>,
+}
+
+/// A node counts as unreachable for this long after a failure to reach it.
+const SILENT_FOR_MS: u64 = 10_000;
+/// While there is no leader, a member that is silent for this long is considered missing. A live member would have asked for votes within
+/// this time.
+const MISSED_AFTER_MS: u64 = 5_000;
+
+impl Contact {
+    pub(in crate::logic::replica) fn new(now: u64) -> Contact {
+        Contact { next_report: now, ..Contact::default() }
+    }
+
+    pub(super) fn knowing(managers: Vec<Peer>, removed: Vec<NodeId>, now: u64) -> Contact {
+        Contact { managers, removed, next_report: now, ..Contact::default() }
+    }
+
+    pub(in crate::logic::replica) fn report_at_once(&mut self) {
+        self.next_report = 0;
+    }
+
+    pub(super) fn added_by(&mut self, node: NodeId) {
+        self.added_by = Some(node);
+    }
+
+    pub(super) fn trusts(&self, node: NodeId) -> bool {
+        self.added_by == Some(node) || self.trusted().any(|p| p.node == node)
+    }
+
+    /// The nodes whose Raft messages this node accepts even if they have no seat in its state.
+    pub(in crate::logic::replica) fn trusted(&self) -> impl Iterator<Item = &Peer> {
+        self.managers.iter().chain(&self.newer_members)
+    }
+
+    /// Stores the members as of log index `index`, unless a newer list is stored. During a change, twice the usual number may have seats.
+    pub(super) fn learn_newer_members(&mut self, index: u64, mut members: Vec<Peer>) {
+        if index >= self.newer_members_at {
+            members.truncate(2 * MANAGERS_MAX);
+            (self.newer_members, self.newer_members_at) = (members, index);
+        }
+    }
+
+    /// Drops that list as soon as this node has applied the log up to the same index, because its own state is then as new.
+    pub(super) fn forget_newer_members(&mut self, applied: u64) {
+        if applied >= self.newer_members_at {
+            self.newer_members = Vec::new();
+        }
+    }
+
+    pub(in crate::logic::replica) fn managers(&self) -> &[Peer] {
+        &self.managers
+    }
+
+    pub(in crate::logic::replica) fn removed(&self) -> &[NodeId] {
+        &self.removed
+    }
+
+    /// The CAs and administrators that the leader has reported, and the log index of that report.
+    pub(in crate::logic::replica) fn authorities(&self) -> (&Authorities, u64) {
+        (&self.authorities, self.authorities_at)
+    }
+
+    pub(in crate::logic::replica) fn leader(&self) -> Option<(NodeId, String)> {
+        self.leader.clone()
+    }
+
+    /// The node and address to which an answer to `member` must be sent. A new member has no state in which to look this up, so it answers
+    /// the node that sent the messages.
+    pub(super) fn address_of(&self, member: MemberId) -> Option<(NodeId, String)> {
+        let known = |id: NodeId| self.trusted().find(|p| p.node == id).map(|p| (p.node, p.address.clone()));
+        let sender = self.senders.get(&member).copied().or(self.added_by);
+        sender.and_then(known).or_else(|| self.leader.clone())
+    }
+
+    fn learn(&mut self, managers: Vec<Peer>, removed: Vec<NodeId>, authorities: Authorities, index: u64) {
+        (self.managers, self.removed) = (managers, removed);
+        if (authorities.version, index) >= (self.authorities.version, self.authorities_at) {
+            (self.authorities, self.authorities_at) = (authorities, index);
+        }
+    }
+
+    /// Records that `node` sent a message as `member`, a member that is missing from the state. Keeps at most `MANAGERS_MAX` entries.
+    pub(super) fn record_sender(&mut self, member: MemberId, node: NodeId) {
+        if self.senders.len() >= MANAGERS_MAX && !self.senders.contains_key(&member) {
+            self.senders.clear();
+        }
+        self.senders.insert(member, node);
+    }
+
+    /// Records that `member` sent a message at `now`. To bound the map, drops old entries once it holds `2 * MANAGERS_MAX` of them.
+    pub(super) fn heard_member(&mut self, member: MemberId, now: u64) {
+        if self.heard_at.len() >= 2 * MANAGERS_MAX && !self.heard_at.contains_key(&member) {
+            self.heard_at.retain(|_, at| *at + MISSED_AFTER_MS > now);
+        }
+        self.heard_at.insert(member, now);
+    }
+
+    pub(super) fn report_addresses(&self, state: &State, config: &Config, moved: &Moved, returning: &Returning) -> Vec<ManagerAddress> {
+        // This node may be a clone that runs from a copied data folder. Then the original node still answers at the address in the state.
+        // Try that address first, because the clone must be detected before the other members learn its address.
+        let record = state.nodes.get(&config.node).filter(|_| returning.is_asking());
+        let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
+        let leader = self.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
+        let managers = self.managers.iter().map(|p| ManagerAddress::to(p.node, p.address.clone()));
+        let members = state.nodes.values().filter(|n| n.member.is_some()).map(|n| ManagerAddress::to(n.id, moved.newest_address(n)));
+        let is_removed = |node: &NodeId| self.removed.contains(node) || state.removed.contains(node);
+        let mut addresses: Vec<ManagerAddress> = Vec::new();
+        for manager in original.into_iter().chain(leader).chain(managers).chain(members).chain(config.seeds.iter().cloned()) {
+            if manager.address != config.address && !addresses.contains(&manager) && !manager.node.as_ref().is_some_and(is_removed) {
+                addresses.push(manager);
+            }
+        }
+        addresses
+    }
+
+    /// Whether a member has sent no messages although it should have. This is weaker evidence of a failure than `is_silent`.
+    pub(in crate::logic::replica) fn is_missed(&self, member: MemberId, state: &State, now: u64) -> bool {
+        let quiet = self.heard_at.get(&member).is_none_or(|at| *at + MISSED_AFTER_MS <= now);
+        self.is_silent(member, state, now) || quiet && self.leaderless_for_ms(now) >= LEADER_SILENT_MS
+    }
+
+    /// How long this member has been without a leader, in milliseconds.
+    pub(in crate::logic::replica) fn leaderless_for_ms(&self, now: u64) -> u64 {
+        self.leaderless_since.map_or(0, |since| now.saturating_sub(since))
+    }
+
+    pub(super) fn is_silent(&self, member: MemberId, state: &State, now: u64) -> bool {
+        let at = state.node_of_member(member).and_then(|n| self.silent.get(&n.id));
+        at.is_some_and(|at| *at + SILENT_FOR_MS > now)
+    }
+
+    /// Whether the node runs, and has given up a seat that it still has in this node's state.
+    pub(super) fn is_seatless(&self, node: NodeId, now: u64) -> bool {
+        self.seatless.get(&node).is_some_and(|at| *at + SILENT_FOR_MS > now)
+    }
+
+    /// Records that `node` has sent a report as a worker.
+    pub(in crate::logic::replica) fn hear_seatless(&mut self, node: NodeId, state: &State, now: u64) {
+        self.seatless.retain(|_, at| *at + SILENT_FOR_MS > now);
+        if state.nodes.get(&node).is_some_and(|node| node.member.is_some()) {
+            self.seatless.insert(node, now);
+        }
+    }
+
+    pub(in crate::logic::replica) fn record_silent(&mut self, node: NodeId, now: u64) {
+        self.silent.retain(|_, at| *at + SILENT_FOR_MS > now);
+        self.silent.insert(node, now);
+    }
+
+    fn watch_leader(&mut self, is_leaderless: bool, now: u64) {
+        self.leaderless_since = is_leaderless.then_some(self.leaderless_since.unwrap_or(now));
+    }
+
+    fn awaits_answer(&self, now: u64) -> bool {
+        self.asked_at.is_some_and(|at| now < at + REPORT_FORGOTTEN_AFTER_MS)
+    }
+
+    fn begin_report(&mut self, leads: bool, now: Now) {
+        (self.asked_at, self.sent) = (Some(now.mono), Some(now));
+        self.next_report = now.mono + if leads { LEADER_ASKS_EVERY_MS } else { REPORT_INTERVAL_MS };
+    }
+
+    fn measure_round_trip(&mut self, asked_at: Option<u64>, now: u64) {
+        if let Some(asked_at) = asked_at {
+            let took = u32::try_from(now - asked_at).unwrap_or(u32::MAX);
+            let before = self.round_trip_ms.unwrap_or(took);
+            self.round_trip_ms = Some(before - before / 4 + took / 4);
+        }
+    }
+}
+
+impl Replica {
+    pub(in crate::logic::replica) fn handle_report_answered(
+        &mut self,
+        leader: Option<(NodeId, String)>,
+        managers: Vec<Peer>,
+        removed: Vec<NodeId>,
+        orders: Orders,
+        authorities: Authorities,
+    ) {
+        let asked_at = self.contact.asked_at.take();
+        self.monitors.returning.report_ended(asked_at, leader.is_some());
+        if managers.is_empty() && !self.hears_leader() {
+            self.monitors.stranded.report_failed(asked_at.unwrap_or(self.now.mono), self.now.mono, &mut self.outbox);
+        } else {
+            self.monitors.stranded.found_leader();
+        }
+        if leader.is_some() {
+            self.contact.measure_round_trip(asked_at, self.now.mono);
+            self.contact.leader = leader;
+            // An answer that lists no managers contains no orders: it only names the leader.
+            if !managers.is_empty() {
+                self.contact.old_processes.handle_answer();
+                self.contact.network_limits.handle_answer();
+                self.contact.conditions.handle_answer();
+                self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
+                if let Some((leader, address)) = self.contact.leader() {
+                    self.monitors.moved.hear_leaders_address(leader, &address, &self.state, &self.seat);
+                }
+                if let Some(sent) = self.contact.sent.filter(|sent| orders.lease == Some(sent.wall)) {
+                    self.tasks.take_lease(sent, self.now);
+                }
+                let index = orders.index;
+                self.tasks.handle_orders(orders);
+                self.contact.learn(managers, removed, authorities, index);
+            }
+        }
+    }
+
+    fn hears_leader(&self) -> bool {
+        self.seat.consensus().is_some_and(|consensus| consensus.leader().is_some() && consensus.leader_silent_ms() <= LEADER_SILENT_MS)
+    }
+
+    fn wants_to_report(&self) -> bool {
+        match self.seat.consensus() {
+            _ if self.seat.is_changing() => false,
+            None => !self.config.seeds.is_empty() || !self.contact.managers.is_empty(),
+            Some(_) if self.leading.is_some() => possible_managers(&self.state, &self.config, self.leading.is_some()).next().is_some(),
+            // Wait until the stored log is applied, because only then does the state list all nodes that this member must ask.
+            Some(consensus) if self.monitors.returning.is_asking() => self.applied.index() >= consensus.commit_index(),
+            Some(_) if self.monitors.returning.is_behind(&self.seat) => true,
+            Some(consensus) => {
+                let alone = self.state.nodes.len() == 1;
+                // A new member without a state gets messages from the leader, but might not know where to send its answers.
+                let has_no_state = self.applied.index() == 0;
+                // A member whose elections fail again and again may have been removed from the cluster. It can learn this only from the
+                // answer to a report.
+                let leaderless = self.contact.leaderless_since.is_some_and(|since| since + LEADER_SILENT_MS < self.now.mono);
+                // If this node gets the leader's messages but cannot answer them, only a report can inform the leader.
+                let unanswered = consensus.leader().is_some_and(|leader| self.contact.is_silent(leader, &self.state, self.now.mono));
+                let silent = leaderless || unanswered || consensus.leader_silent_ms() > LEADER_SILENT_MS;
+                // If this node's tasks still run as the node's own Unix user, report that to each new leader, so that the status can warn
+                // about it.
+                let must_warn = self.config.task_users == TaskUsers::Former
+                    && self.leader_address().is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
+                let has_news = has_no_state
+                    || must_warn
+                    || self.config.lacks_memory_controller && !self.contact.old_processes.is_told(consensus.term())
+                    || self.contact.old_processes.is_news(consensus.term())
+                    || self.contact.network_limits.is_news(consensus.term())
+                    || self.contact.conditions.is_news(consensus.term())
+                    || self.state.architecture_change(self.config.node, &self.config.architecture).is_some()
+                    || self.state.offer_change(self.config.node, &self.config.offer).is_some()
+                    || self.state.docker_change(self.config.node, self.contact.docker.as_deref()).is_some()
+                    || own_update(&self.state, &self.config).is_some()
+                    || own_description(&self.state, &self.config) != Description::default()
+                    || self.trust.certificate_status_update(&self.state, &self.config).is_some();
+                !consensus.is_leader() && !alone && (has_news || silent)
+            }
+        }
+    }
+
+    pub(in crate::logic::replica) fn send_report_if_due(&mut self) {
+        let leaderless = self.seat.consensus().is_some_and(|c| c.leader().is_none());
+        self.contact.watch_leader(leaderless, self.now.mono);
+        if self.hears_leader() {
+            self.monitors.stranded.found_leader();
+        }
+        if self.outbox.has_stopped() || self.contact.awaits_answer(self.now.mono) || self.report_due().is_none_or(|at| self.now.mono < at) {
+            return;
+        }
+        self.contact.begin_report(self.leading.is_some(), self.now);
+        let report = Report {
+            node: self.config.node,
+            boot: self.config.boot,
+            address: self.config.address.clone(),
+            cpus: self.config.cpus,
+            memory: self.config.memory,
+            commands_known: self.config.kinds_reported(),
+            member: self.seat.member(),
+            tasks: self.tasks.report(self.now.mono),
+            round_trip_ms: self.contact.round_trip_ms,
+            certificate_status: self.trust.certificate_status().unwrap_or_default(),
+            wall_ms: self.now.wall,
+            task_users: self.config.task_users,
+            lacks_memory_controller: self.config.lacks_memory_controller,
+            tables: self.tasks.edition(),
+            offer: Box::new(self.config.offer),
+            architecture: self.config.architecture.clone(),
+            time_zone: self.config.time_zone.clone(),
+            name: self.config.name.clone(),
+            labels: self.config.labels.clone(),
+            unreached: Vec::new(),
+            applied: self.tasks.newest_index(self.applied.index()),
+            leads: self.leading.is_some(),
+            departs: self.departs(),
+            doubled: false,
+            state: self.state_facts().map(Box::new),
+            network_limits: self.contact.network_limits.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+            conditions: self.contact.conditions.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+            docker: self.contact.docker.clone(),
+            old_processes: self.contact.old_processes.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+        };
+        let try_in_order = if report.leads {
+            Vec::new()
+        } else {
+            self.contact.report_addresses(&self.state, &self.config, &self.monitors.moved, &self.monitors.returning)
+        };
+        self.outbox.push(Effect::Report {
+            report,
+            try_in_order,
+            others: self
+                .monitors
+                .stranded
+                .invitations()
+                .chain(possible_managers(&self.state, &self.config, self.leading.is_some()))
+                .collect(),
+        });
+    }
+
+    pub(in crate::logic::replica) fn contact_deadline(&self) -> Option<u64> {
+        let due = self.report_due()?;
+        Some(self.contact.asked_at.map_or(due, |at| at + REPORT_FORGOTTEN_AFTER_MS))
+    }
+
+    /// When to send the next report, if one is needed: to stay in contact, for a lease, or because the state of a task has changed.
+    fn report_due(&self) -> Option<u64> {
+        let may_report = !self.seat.is_changing();
+        let routine = self.wants_to_report().then_some(self.contact.next_report);
+        let lease = self.tasks.supervisor().lease_due().filter(|_| self.leading.is_none()).map(|at| at.max(self.contact.next_report));
+        routine
+            .into_iter()
+            .chain(self.tasks.news_due(&self.state, &self.config, &self.seat).into_iter().chain(lease).filter(|_| may_report))
+            .min()
+    }
+
+    /// The leader and its address, as far as this node knows.
+    pub(in crate::logic::replica) fn leader_address(&self) -> Option<(NodeId, String)> {
+        match self.seat.consensus() {
+            Some(consensus) => {
+                // A learner never starts an election, so raft-rs would keep reporting a dead leader for ever. To prevent that, check that
+                // the leader has sent a message recently.
+                let heard = consensus.is_leader() || consensus.leader_silent_ms() <= LEADER_SILENT_MS;
+                let leader = self.state.node_of_member(consensus.leader().filter(|_| heard)?)?;
+                Some((leader.id, self.monitors.moved.newest_address(leader)))
+            }
+            None => self.contact.leader(),
+        }
+    }
+}
+
+/// The members of a group, in the form that other nodes need.
+pub(in crate::logic::replica) fn peers_in(group: &Membership, state: &State) -> Vec<Peer> {
+    let managers = state.nodes.values().filter(|n| n.member.is_some_and(|m| group.contains(m)));
+    managers.map(|n| Peer { node: n.id, address: n.address.clone(), public_key: n.public_key.clone() }).collect()
+}

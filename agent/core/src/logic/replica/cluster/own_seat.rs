@@ -1,0 +1,165 @@
+//! This node's seat in the Raft group, and a change of it that is not durable yet.
+
+use crate::logic::{
+    raft::{Consensus, Membership, RaftError, TickTimings},
+    replica::{Config, config::Timings, outbox::Outbox},
+    state::State,
+};
+use disco_model::{
+    base::{
+        codec,
+        ids::{MemberId, Ticket},
+        limits::TICK_MS,
+    },
+    command::{Command, Proposal},
+    io::{Batch, Effect, Restored},
+    query::LogFacts,
+};
+
+/// After a pause of the process, Raft gets at most this many ticks at once. That is enough for every timeout to expire, and more ticks
+/// would block the node.
+const TICKS_FED_MAX: u64 = 100;
+
+pub(in crate::logic::replica) struct OwnSeat {
+    /// `None` on a worker, and until a new seat is durable.
+    consensus: Option<Consensus>,
+    change: Option<SeatChange>,
+    /// Number of the newest batch that was given to the disk.
+    batch_number: u64,
+    ticked_at: u64,
+    seed: u64,
+}
+
+/// A change of this node's seat. It takes effect once it is durable.
+pub(in crate::logic::replica) struct SeatChange {
+    pub number: u64,
+    pub kind: Kind,
+    pub ticket: Option<Ticket>,
+}
+
+pub(in crate::logic::replica) enum Kind {
+    /// Once the batch is durable, start from its data as this member.
+    Begin(Box<Batch>, MemberId),
+    /// Like `Begin`, but the batch has the leader's snapshot.
+    Replace(Box<Batch>, MemberId),
+    Take(MemberId),
+    Leave,
+}
+
+impl OwnSeat {
+    pub(in crate::logic::replica) fn new(seed: u64, now: u64) -> OwnSeat {
+        OwnSeat { consensus: None, change: None, batch_number: 0, ticked_at: now, seed }
+    }
+
+    pub(in crate::logic::replica) fn consensus(&self) -> Option<&Consensus> {
+        self.consensus.as_ref()
+    }
+
+    pub(in crate::logic::replica) fn consensus_mut(&mut self) -> Option<&mut Consensus> {
+        self.consensus.as_mut()
+    }
+
+    pub(in crate::logic::replica) fn is_member(&self) -> bool {
+        self.consensus.is_some()
+    }
+
+    pub(in crate::logic::replica) fn member(&self) -> Option<MemberId> {
+        self.consensus().map(Consensus::member)
+    }
+
+    /// The Raft group as this node knows it. It is empty on a worker.
+    pub(in crate::logic::replica) fn group(&self) -> Membership {
+        self.consensus().map(Consensus::membership).unwrap_or_default()
+    }
+
+    pub(super) fn is_changing(&self) -> bool {
+        self.change.is_some()
+    }
+
+    /// Starts Raft from stored data.
+    pub(in crate::logic::replica) fn resume(&mut self, member: MemberId, restored: &Restored, config: &Config) -> Result<(), RaftError> {
+        let mut consensus = Consensus::new(member, restored, tick_timings(config.timings), self.seed, self.batch_number)?;
+        consensus.set_reluctant(config.on_trial.is_some());
+        self.consensus = Some(consensus);
+        Ok(())
+    }
+
+    /// Ends Raft. Later batches continue its numbers.
+    pub(super) fn vacate(&mut self) -> Option<Consensus> {
+        let consensus = self.consensus.take()?;
+        self.batch_number = consensus.number();
+        Some(consensus)
+    }
+
+    /// Stores the batch. Once it is durable, a single-member group starts from its data.
+    pub(in crate::logic::replica) fn begin(&mut self, batch: Batch, member: MemberId, ticket: Option<Ticket>, outbox: &mut Outbox) {
+        self.change(Kind::Begin(Box::new(batch.clone()), member), batch, ticket, outbox);
+    }
+
+    pub(in crate::logic::replica) fn change(&mut self, kind: Kind, batch: Batch, ticket: Option<Ticket>, outbox: &mut Outbox) {
+        let number = self.batch_number + 1;
+        self.change = Some(SeatChange { number, kind, ticket });
+        self.persist(number, batch, outbox);
+    }
+
+    /// Returns the change that this batch has made durable, if there is one.
+    pub(super) fn take_change(&mut self, number: u64) -> Option<SeatChange> {
+        self.change.take_if(|change| change.number == number)
+    }
+
+    pub(in crate::logic::replica) fn persist(&mut self, number: u64, batch: Batch, outbox: &mut Outbox) {
+        self.batch_number = number;
+        outbox.push(Effect::Persist { number, batch });
+    }
+
+    pub(in crate::logic::replica) fn feed_ticks(&mut self, now: u64) {
+        let due = (now - self.ticked_at) / TICK_MS;
+        self.ticked_at += due * TICK_MS;
+        if let Some(consensus) = &mut self.consensus {
+            for _ in 0..due.min(TICKS_FED_MAX) {
+                consensus.tick();
+            }
+        }
+    }
+
+    pub(in crate::logic::replica) fn deadline(&self) -> Option<u64> {
+        Some(self.ticked_at + self.consensus()?.ticks_until_due() * TICK_MS)
+    }
+
+    /// After an upgrade, a leader whose new program is not confirmed yet transfers leadership to another voter. Returns false if this
+    /// node's program is confirmed or no other node can lead.
+    pub(in crate::logic::replica) fn gives_up_leadership(&mut self, config: &Config) -> bool {
+        let Some(successor) = self.successor().filter(|_| config.on_trial.is_some()) else { return false };
+        if let Some(consensus) = self.consensus_mut().filter(|c| !c.is_transferring()) {
+            consensus.transfer(successor);
+        }
+        true
+    }
+
+    /// The best successor of this leader; `None` if no other node votes, or if this node does not lead.
+    pub(in crate::logic::replica) fn successor(&self) -> Option<MemberId> {
+        let consensus = self.consensus().filter(|c| c.is_leader())?;
+        let others: Vec<MemberId> = consensus.membership().voters.into_iter().filter(|m| *m != consensus.member()).collect();
+        consensus.most_caught_up(&others)
+    }
+
+    /// Searches the commands in this node's log that are not applied yet. Returns the index of the newest one that satisfies `is_wanted`.
+    pub(in crate::logic::replica) fn unapplied(&self, is_wanted: impl Fn(&Command) -> bool, applied: u64) -> Option<u64> {
+        let ahead = self.consensus()?.commands_after(applied);
+        let is_one = |bytes: &[u8]| codec::decode::<Proposal>(bytes).is_ok_and(|proposal| is_wanted(&proposal.command));
+        ahead.into_iter().rev().find(|(_, _, bytes)| is_one(bytes)).map(|(index, _, _)| index)
+    }
+
+    pub(in crate::logic::replica) fn log_facts(&self, state: &State) -> LogFacts {
+        self.consensus().map(|consensus| consensus.log_facts(state.epoch)).unwrap_or_default()
+    }
+}
+
+fn tick_timings(timings: Timings) -> TickTimings {
+    let ticks = |ms: u64| (ms / TICK_MS).max(1) as usize;
+    TickTimings {
+        heartbeat: ticks(timings.heartbeat_ms),
+        election_min: ticks(timings.election_min_ms),
+        election_max: ticks(timings.election_max_ms),
+    }
+}

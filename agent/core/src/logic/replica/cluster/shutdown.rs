@@ -1,0 +1,109 @@
+//! Stops the node after SIGTERM. A leader transfers leadership first. The node keeps its membership and identity. Its tasks keep running
+//! unless the configuration says otherwise.
+//!
+//! With `OnStop::Leave` the node also waits until it no longer votes, so that the others do not need it for a majority, and until
+//! another manager has its pushed images.
+
+use super::own_seat::OwnSeat;
+use crate::logic::{plan, raft::Consensus, replica::Replica};
+use disco_model::{base::ids::NodeId, cluster::node::OnStop, io::Level};
+
+/// Without a leader for this long, nobody can take a departing node's vote.
+const LEADERLESS_MS: u64 = 2_500;
+/// A departing leader that misses this many heartbeats has found nobody who stays. Further elections would only delay the stop.
+const LAST_HEARTBEATS: u64 = 4;
+
+/// A request to stop that has not been carried out yet.
+pub(in crate::logic::replica) struct Stopping {
+    /// The time at which this node stops, even if no other leader has taken over or some of its tasks still run.
+    by: u64,
+    transfers_leadership: bool,
+    departs: bool,
+    /// When this node has last heard its leader, if that departs too.
+    leader_departs_at: Option<u64>,
+}
+
+impl Stopping {
+    pub(in crate::logic::replica) fn deadline(&self) -> u64 {
+        self.by
+    }
+
+    /// Whether the node may stop now. Until the deadline, it waits for its successor to take over and while it `is_busy`.
+    fn is_due(&self, seat: &OwnSeat, is_busy: bool, now: u64) -> bool {
+        let still_leads = self.transfers_leadership && seat.consensus().is_some_and(Consensus::is_leader);
+        now >= self.by || !still_leads && !is_busy
+    }
+}
+
+impl Replica {
+    pub(in crate::logic::replica) fn handle_shutdown(&mut self) {
+        let ending_ms = if self.config.on_stop == OnStop::Keep { 0 } else { self.tasks.end_all() };
+        if self.config.on_stop != OnStop::Leave {
+            return self.stop_within(ending_ms);
+        }
+        self.stopping =
+            Some(Stopping { by: self.now.mono + ending_ms, transfers_leadership: false, departs: true, leader_departs_at: None });
+        self.plan_soon();
+    }
+
+    pub(in crate::logic::replica) fn departs(&self) -> bool {
+        self.stopping.as_ref().is_some_and(|stopping| stopping.departs)
+    }
+
+    pub(in crate::logic::replica) fn hear_departure(&mut self, node: NodeId, departs: bool) {
+        let seat = self.state.nodes.get(&node).and_then(|node| node.member);
+        if let Some(leading) = &mut self.leading {
+            // Only members count, so that no worker can delay changes of the voters.
+            let counts = seat.is_some() || leading.observed.departures.contains(node);
+            leading.observed.hear_departure(node, departs && counts, self.now.mono);
+        }
+        let is_leader = seat.is_some() && seat == self.seat.consensus().and_then(Consensus::leader);
+        if let Some(stopping) = self.stopping.as_mut().filter(|_| is_leader || self.leading.is_some()) {
+            stopping.leader_departs_at = (is_leader && departs).then_some(self.now.mono);
+        }
+    }
+
+    pub(in crate::logic::replica) fn stop_if_due(&mut self) {
+        let Some(stopping) = self.stopping.as_ref().filter(|_| !self.outbox.has_stopped()) else { return };
+        let group = self.seat.group();
+        let votes = self.seat.member().is_some_and(|own| group.voters.contains(&own) || group.outgoing.contains(&own));
+        let is_unsettled = || group.pending || votes && (group.is_joint() || self.with_plan_input(plan::nobody_stays) != Some(true));
+        let all_go = stopping.leader_departs_at.is_some_and(|at| at + LAST_HEARTBEATS * self.config.timings.heartbeat_ms < self.now.mono);
+        let hands_over = stopping.departs && !all_go && self.contact.leaderless_for_ms(self.now.mono) < LEADERLESS_MS && is_unsettled();
+        let sends_images = stopping.departs && self.tasks.images.are_awaited;
+        if !stopping.is_due(&self.seat, hands_over || sends_images || self.tasks.are_ending(), self.now.mono) {
+            return;
+        }
+        if sends_images {
+            self.outbox.log(Level::Warn, "no other manager has this node's pushed images yet: start it again, or send them again".into());
+        }
+        if stopping.departs && votes {
+            self.outbox.log(Level::Warn, "no node has taken this node's vote: keep its data, because the cluster may need it".into());
+        }
+        self.outbox.stop(false, "asked to stop".into());
+    }
+
+    /// Transfers leadership, then stops. `ending_ms`: how long the node's tasks may take to end.
+    pub(in crate::logic::replica) fn stop_within(&mut self, ending_ms: u64) {
+        /// How long a leader waits for its successor.
+        const TRANSFER_MS: u64 = 3_000;
+        let successor = self.seat.successor();
+        if let (Some(consensus), Some(successor)) = (self.seat.consensus_mut(), successor) {
+            consensus.transfer(successor);
+        }
+        let wait_ms = if successor.is_some() { TRANSFER_MS.max(ending_ms) } else { ending_ms };
+        self.stopping = Some(Stopping {
+            by: self.now.mono + wait_ms,
+            transfers_leadership: successor.is_some(),
+            departs: false,
+            leader_departs_at: None,
+        });
+    }
+
+    pub(in crate::logic::replica) fn handle_confirmed(&mut self) {
+        self.config.on_trial = None;
+        if let Some(consensus) = self.seat.consensus_mut() {
+            consensus.set_reluctant(false);
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Compares the states of the managers, and replaces one that differs from the majority's (`docs/recovery.md`).
+//!
+//! Each batch of Raft messages to the leader carries the sender's `StateFacts`. They show a forked log at once, and any other difference
+//! with the next digest. A member that is outvoted is named in the log, and gets a snapshot. A leader that is outvoted steps down, and its
+//! successor treats it like any other member.
+
+use super::{digests::Digests, own_seat::Kind, state_mismatches::Replacing};
+use crate::logic::{
+    kinds,
+    replica::{Config, Replica},
+    state::{HOUR_MS, State},
+};
+use disco_model::{
+    base::ids::{MemberId, NodeId},
+    cluster::state_comparison::{SET_ASIDE, StateFacts},
+    command::Command,
+    io::{Batch, Level},
+    problem::Problem,
+    query::Report,
+};
+use std::ops::Range;
+
+/// How long an outvoted leader leaves the elections to the others.
+const ABSTAINS_MS: u64 = 15_000;
+/// If it leads and is outvoted again within this time, the others do not agree among themselves either. Then its state counts.
+const PREVAILS_MS: u64 = 60_000;
+const SNAPSHOT_EVERY_MS: u64 = 10_000;
+/// For how long the status has a problem, and then a note, about data that was set aside.
+const PROBLEM_MS: Range<u64> = 0..HOUR_MS;
+const NOTE_MS: Range<u64> = HOUR_MS..7 * 24 * HOUR_MS;
+
+#[derive(Default)]
+pub(in crate::logic::replica) struct Comparing {
+    digests: Digests,
+    /// How often this process has dropped its state.
+    dropped: u64,
+    stepped_down_at: Option<u64>,
+}
+
+impl Comparing {
+    pub(super) fn incarnation(&self, config: &Config) -> u64 {
+        config.boot.wrapping_add(self.dropped)
+    }
+
+    pub(super) fn forget_state(&mut self) {
+        *self = Comparing { dropped: self.dropped + 1, ..Comparing::default() };
+    }
+
+    fn stepped_down_within(&self, ms: u64, now: u64) -> bool {
+        self.stepped_down_at.is_some_and(|at| now < at + ms)
+    }
+}
+
+/// Earlier releases have another digest. A program on trial is compared by `disco upgrade`, which goes back if it differs.
+pub(super) fn compares(state: &State, config: &Config) -> bool {
+    state.allows(kinds::COMPARED_STATES) && config.on_trial.is_none() && state.nodes.len() > 1
+}
+
+impl Replica {
+    pub(super) fn state_facts(&self) -> Option<StateFacts> {
+        let consensus = self.seat.consensus().filter(|consensus| !consensus.is_leader() && compares(&self.state, &self.config))?;
+        Some(StateFacts {
+            incarnation: self.monitors.comparing.incarnation(&self.config),
+            epoch: self.state.epoch,
+            term: consensus.term(),
+            applied: consensus.position_of(self.applied.index()).unwrap_or_default(),
+            lineage: self.state.lineage_digest(),
+            digest: self.monitors.comparing.digests.newest(),
+            is_in_group: consensus.membership().contains(consensus.member()),
+        })
+    }
+
+    pub(in crate::logic::replica) fn digest_if_due(&mut self, index: u64, stamp_ms: u64) {
+        if let Some(consensus) = self.seat.consensus().filter(|_| compares(&self.state, &self.config)) {
+            self.monitors.comparing.digests.handle_entry(index, stamp_ms, &self.state, consensus, self.now.mono);
+        }
+    }
+
+    /// Compares the sender's state with this leader's. Returns whether the messages that came with the facts may be used.
+    pub(in crate::logic::replica) fn hear_state(&mut self, from: NodeId, facts: Option<StateFacts>) -> bool {
+        let member = self.state.nodes.get(&from).and_then(|node| node.member).filter(|_| compares(&self.state, &self.config));
+        let consensus = self.seat.consensus_mut().filter(|consensus| consensus.is_leader());
+        let (Some(leading), Some(consensus), Some(member)) = (&mut self.leading, consensus, member) else { return true };
+        let Some(facts) = facts else {
+            leading.verdicts.0.remove(&member);
+            consensus.set_suspended(member, false);
+            return true;
+        };
+        // A former member must not count as heard before its report has led to `check_former_member`.
+        let has_left = self.state.nodes[&from].seated && !consensus.membership().contains(member);
+        if has_left && self.state.has_forked_from_former(&facts, self.applied.index()) {
+            return false;
+        }
+        // Without `applied`, the facts would pass for those of a member that agrees.
+        if (facts.term, facts.epoch) != (consensus.term(), self.state.epoch) || facts.applied.index == 0 {
+            return true;
+        }
+        let verdict = leading.verdicts.0.entry(member).or_default();
+        if verdict.former == Some(facts.incarnation) {
+            return false;
+        }
+        verdict.hear(facts.incarnation, self.now.mono);
+        verdict.has_forked |= self.state.has_forked_from(&facts, self.applied.index()) || consensus.lacks(facts.applied);
+        if let Some((index, digest)) = facts.digest
+            && let Some(own) = self.monitors.comparing.digests.at(index)
+        {
+            verdict.record_digest(index, own == digest);
+        }
+        consensus.set_suspended(member, verdict.is_suspended());
+        true
+    }
+
+    /// Computes a digest if one is due, and lets a leader act on its verdicts. Returns whether Raft has new work.
+    pub(in crate::logic::replica) fn compare_states(&mut self) -> bool {
+        let (comparing, now) = (&mut self.monitors.comparing, self.now.mono);
+        let Some(consensus) = self.seat.consensus_mut() else { return false };
+        consensus.set_abstaining(comparing.stepped_down_within(ABSTAINS_MS, now));
+        if compares(&self.state, &self.config) {
+            comparing.digests.handle_pause(self.applied.index(), self.applied.changed_at(), &self.state, consensus, now);
+        }
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.verdicts.differing().next().is_some()) else { return false };
+        let (verdicts, group, me) = (&mut leading.verdicts, consensus.membership(), consensus.member());
+        verdicts.0.retain(|member, _| group.contains(*member));
+        let is_outvoted = verdicts.outvote_leader(&group);
+        if is_outvoted && !comparing.stepped_down_within(PREVAILS_MS, now) {
+            comparing.stepped_down_at = Some(now);
+            consensus.follow_in(0);
+            self.outbox.log(Level::Warn, "this node steps down, because most managers have another state".into());
+            return true;
+        }
+        let odd = verdicts.differing().find(|(_, odd)| odd.may_be_replaced(now) && (is_outvoted || verdicts.outvote(odd, me, &group)));
+        self.send_replacements();
+        odd.is_some_and(|(member, odd)| self.begin_replacing(member, odd.has_forked).is_some())
+    }
+
+    /// Names the member in the log before its data is replaced, so that the loss of this leader does not hide what has happened.
+    fn begin_replacing(&mut self, member: MemberId, had_writes: bool) -> Option<()> {
+        let node = self.state.node_of_member(member)?.id;
+        let (_, index) = self.propose(None, None, Command::NodeDiffered { node, had_writes }).ok()?;
+        let replacing = Replacing { named_at: Some(index), due: self.now.mono + SNAPSHOT_EVERY_MS };
+        self.leading.as_mut()?.verdicts.0.get_mut(&member)?.replacing = Some(replacing);
+        self.seat.consensus_mut()?.set_suspended(member, true);
+        self.outbox.log(Level::Warn, format!("the state of node {node} differs, so it gets a snapshot"));
+        Some(())
+    }
+
+    fn send_replacements(&mut self) {
+        let (applied, now) = (self.applied.index(), self.now.mono);
+        let (Some(leading), Some(consensus)) = (&mut self.leading, self.seat.consensus()) else { return };
+        let mut snapshots = Vec::new();
+        for (member, verdict) in &mut leading.verdicts.0 {
+            let Some(replacing) = &mut verdict.replacing else { continue };
+            let is_named = replacing.named_at.is_some_and(|index| index <= applied);
+            if is_named || now >= replacing.due && applied == consensus.commit_index() {
+                *replacing = Replacing { named_at: None, due: now + SNAPSHOT_EVERY_MS };
+                snapshots.extend(consensus.replacement(*member, verdict.incarnation, self.state.encode()));
+            }
+        }
+        self.send(snapshots);
+    }
+
+    /// Stores the leader's snapshot in place of all Raft data. It is one transaction, so a crash leaves the old data or the new.
+    pub(super) fn replace_data(&mut self, member: MemberId, batch: Batch) {
+        self.vacate();
+        self.disown_state();
+        self.seat.change(Kind::Replace(Box::new(batch.clone()), member), batch, None, &mut self.outbox);
+    }
+
+    /// Call it after this node has dropped a state that differed.
+    pub(super) fn disown_state(&mut self) {
+        self.tasks.forget_orders();
+        let text = format!("this node's state differs from the cluster's; a copy of its store stays in `{SET_ASIDE}` in the data folder");
+        self.outbox.log(Level::Warn, text);
+    }
+
+    /// Checks a node that was away for so long that it has lost its seat. Returns whether it must set its data aside.
+    pub(in crate::logic::replica) fn check_former_member(&mut self, report: &Report) -> bool {
+        let facts = report.state.as_deref().filter(|_| compares(&self.state, &self.config));
+        let has_forked = facts.is_some_and(|facts| self.state.has_forked_from_former(facts, self.applied.index()));
+        // Only a node that really had this seat may raise the alarm.
+        let had_seat = self.state.nodes.get(&report.node).is_some_and(|node| node.member == report.member);
+        if has_forked && had_seat {
+            self.propose_soon(Command::NodeDiffered { node: report.node, had_writes: true });
+        }
+        has_forked
+    }
+
+    pub(in crate::logic::replica) fn state_problems(&self) -> impl Iterator<Item = Problem> {
+        self.differing_states().chain(self.set_aside(PROBLEM_MS))
+    }
+
+    pub(in crate::logic::replica) fn differing_states(&self) -> impl Iterator<Item = Problem> {
+        let differing = self.leading.iter().flat_map(|leading| leading.verdicts.differing());
+        let nodes = differing.filter_map(|(member, _)| self.state.node_of_member(member));
+        nodes.map(|node| Problem::StateDiffers { node: node.name.clone(), leader: self.config.name.clone() })
+    }
+
+    pub(in crate::logic::replica) fn state_notes(&self) -> impl Iterator<Item = String> {
+        self.set_aside(NOTE_MS).map(|problem| problem.to_string())
+    }
+
+    fn set_aside(&self, age_ms: Range<u64>) -> impl Iterator<Item = Problem> {
+        let now_ms = self.time.reading(self.now.mono);
+        self.state.differed().filter(move |(at_ms, _)| age_ms.contains(&now_ms.saturating_sub(*at_ms))).map(|(_, problem)| problem)
+    }
+}

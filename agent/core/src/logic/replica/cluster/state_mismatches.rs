@@ -1,0 +1,82 @@
+//! What a leader has found out about the states of the other members, and which side has the majority.
+
+use crate::logic::raft::Membership;
+use disco_model::base::ids::MemberId;
+use std::collections::BTreeMap;
+
+/// A program that computes wrong states differs again and again. Its data is replaced only this often.
+const REPLACED_EVERY_MS: u64 = 30_000;
+
+#[derive(Default)]
+pub(in crate::logic::replica) struct Verdicts(pub BTreeMap<MemberId, Verdict>);
+
+/// It is about one incarnation of a member.
+#[derive(Clone, Copy, Default)]
+pub(in crate::logic::replica) struct Verdict {
+    pub incarnation: u64,
+    /// An earlier incarnation that was suspended. Its late messages must not count.
+    pub former: Option<u64>,
+    /// The member has applied entries that the leader lacks.
+    pub has_forked: bool,
+    /// The newest log index with equal digests, and the first one after it with different digests.
+    equal_at: u64,
+    differs_at: Option<u64>,
+    pub replacing: Option<Replacing>,
+    replaced_again_at: u64,
+}
+
+#[derive(Clone, Copy)]
+pub(in crate::logic::replica) struct Replacing {
+    /// The snapshot is sent when this entry, which names the member, is applied, or else at the time `due`.
+    pub named_at: Option<u64>,
+    pub due: u64,
+}
+
+impl Verdict {
+    /// Begins anew if the member has started again, or has new data.
+    pub(in crate::logic::replica) fn hear(&mut self, incarnation: u64, now: u64) {
+        if incarnation != self.incarnation {
+            let former = self.is_suspended().then_some(self.incarnation).or(self.former);
+            let replaced_again_at = if self.replacing.is_some() { now + REPLACED_EVERY_MS } else { self.replaced_again_at };
+            *self = Verdict { incarnation, former, replaced_again_at, ..Verdict::default() };
+        }
+    }
+
+    pub(super) fn record_digest(&mut self, index: u64, is_equal: bool) {
+        if is_equal {
+            self.equal_at = self.equal_at.max(index);
+            self.differs_at.take_if(|at| *at <= index);
+        } else if index > self.equal_at {
+            self.differs_at.get_or_insert(index);
+        }
+    }
+
+    pub(super) fn differs(&self) -> bool {
+        self.is_suspended() || self.differs_at.is_some()
+    }
+
+    /// If only its digest differs, a member still stores the right entries, so it counts until its data is replaced.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.has_forked || self.replacing.is_some()
+    }
+
+    pub(super) fn may_be_replaced(&self, now: u64) -> bool {
+        self.replacing.is_none() && (self.has_forked || now >= self.replaced_again_at)
+    }
+}
+
+impl Verdicts {
+    pub(super) fn differing(&self) -> impl Iterator<Item = (MemberId, Verdict)> {
+        self.0.iter().filter(|(_, verdict)| verdict.differs()).map(|(member, verdict)| (*member, *verdict))
+    }
+
+    pub(super) fn outvote_leader(&self, group: &Membership) -> bool {
+        group.is_majority(|member| self.0.get(member).is_some_and(Verdict::differs))
+    }
+
+    /// Whether most voters agree with the leader where this member does not.
+    pub(super) fn outvote(&self, odd: &Verdict, leader: MemberId, group: &Membership) -> bool {
+        let agrees = |other: &Verdict| !other.differs() && (odd.has_forked || Some(other.equal_at) >= odd.differs_at);
+        group.is_majority(|member| *member == leader || self.0.get(member).is_some_and(agrees))
+    }
+}

@@ -1,0 +1,82 @@
+//! Brings back a node that knows none of the present managers, because all were replaced while it was away.
+//!
+//! The leader invites lost nodes: it tells them its address. The node cannot know whether the caller leads, so it treats the address like a
+//! seed. It tries it after all managers that it knows, and the server there must prove that it is a manager.
+
+use crate::logic::{
+    replica::{Config, outbox::Outbox},
+    state::State,
+};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::node::{NodeState, is_address},
+    io::{Effect, Level},
+    query::ManagerAddress,
+};
+
+const INVITES_EVERY_MS: u64 = 5_000;
+/// A node accepts invitations when no leader has answered for this long. An election takes less.
+const STRANDED_AFTER_MS: u64 = 10_000;
+const INVITATIONS_MAX: usize = 3;
+const ADVICE: &str = "no leader answers this node. If all managers were replaced meanwhile, the leader calls this node at its last \
+                      address. If it cannot, add the address of a present manager to `seeds` in this node's disco.toml, and restart discod";
+
+#[derive(Default)]
+pub(in crate::logic::replica) struct Stranded {
+    /// When the first of the reports began that have found no leader.
+    since: Option<u64>,
+    is_stranded: bool,
+    /// The newest first, and one for each caller.
+    invitations: Vec<ManagerAddress>,
+    invites_at: u64,
+}
+
+impl Stranded {
+    /// Runs on the leader.
+    pub(in crate::logic::replica) fn invite_lost_nodes(&mut self, state: &State, config: &Config, now: u64, outbox: &mut Outbox) {
+        if now >= self.invites_at {
+            self.invites_at = now + INVITES_EVERY_MS;
+            for node in state.nodes.values().filter(|node| node.state == NodeState::Lost && node.id != config.node) {
+                outbox.push(Effect::Invite { node: node.id, address: node.address.clone(), to: config.address.clone() });
+            }
+        }
+    }
+
+    pub(super) fn found_leader(&mut self) {
+        *self = Stranded { invites_at: self.invites_at, ..Stranded::default() };
+    }
+
+    pub(super) fn report_failed(&mut self, began: u64, now: u64, outbox: &mut Outbox) {
+        if now >= *self.since.get_or_insert(began) + STRANDED_AFTER_MS && !self.is_stranded {
+            self.is_stranded = true;
+            outbox.log(Level::Warn, ADVICE.into());
+        }
+    }
+
+    pub(in crate::logic::replica) fn handle_invitation(&mut self, from: NodeId, address: String) {
+        if self.is_stranded && is_address(&address) {
+            self.invitations.retain(|known| known.node != Some(from));
+            self.invitations.insert(0, ManagerAddress::to(from, address));
+            self.invitations.truncate(INVITATIONS_MAX);
+        }
+    }
+
+    pub(super) fn invitations(&self) -> impl Iterator<Item = ManagerAddress> {
+        self.invitations.iter().cloned()
+    }
+
+    pub(in crate::logic::replica) fn advice(&self) -> Option<&'static str> {
+        self.is_stranded.then_some(ADVICE)
+    }
+}
+
+/// Notes for the leader's status.
+pub(in crate::logic::replica) fn stranded_notes(state: &State, config: &Config) -> impl Iterator<Item = String> {
+    state.stranded_nodes().map(|node| {
+        format!(
+            "all managers were replaced while node {} was lost. The leader calls it at {}. If it runs and stays lost, add \"{}\" to `seeds` \
+             in its disco.toml, and restart its discod",
+            node.name, node.address, config.address
+        )
+    })
+}

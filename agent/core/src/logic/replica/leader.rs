@@ -1,0 +1,600 @@
+//! The work of the leader: it observes, plans, proposes the planned commands and makes the planned calls.
+//!
+//! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader does
+//! not plan yet.
+
+use super::{
+    Config, Replica,
+    cluster::{
+        backup::Uploads,
+        node_description::{own_description, own_update},
+        old_data::OldData,
+        own_seat::OwnSeat,
+        state_mismatches::Verdicts,
+    },
+    config::authority,
+    machines::launch::launch_request,
+    outbox::Outbox,
+    proposals::{Refusal, forget_clients},
+    reports::Allowances,
+    volumes::copies::Ordered,
+};
+use crate::logic::{
+    notices::Notices,
+    plan,
+    plan::{Call, CallKey, Decision, Known, Observed, PlanInput},
+    state::State,
+};
+use disco_model::{
+    base::ids::{MemberId, NodeId},
+    cluster::node::{NodeRecord, NodeState, TaskUsers},
+    command::Command,
+    io::{Effect, Level, Provided, ProviderCall},
+    machines::{
+        instance::{InstanceDesired, InstanceState},
+        load::Counters,
+    },
+    network::table::NetworkLimit,
+    services::runner::OldProcess,
+    volumes::volume::VolumeChange,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+const PLAN_EVERY_MS: u64 = 500;
+/// How long a plan is allowed to be delayed. The node usually wakes up within this time anyway to send heartbeats, which saves a separate
+/// wake-up for the plan.
+const PLAN_WAITS_MS: u64 = 200;
+/// Each node beyond this number adds a millisecond to the least time between two plans. A plan looks at the whole cluster, so one for each
+/// report would take time in the square of its size.
+const NODES_WITHOUT_PAUSE: usize = 16;
+/// A node that sent a message within this time is alive, even if the provider's list omits its instance.
+const HEARD_RECENTLY_MS: u64 = 2_000;
+
+pub(super) struct Leading {
+    term: u64,
+    /// When this node became the leader.
+    pub(super) since: u64,
+    pub(super) old_data: OldData,
+    pub(super) verdicts: Verdicts,
+    pub(super) observed: Observed,
+    /// Log index of this term's `Leading` entry: planning begins once it is applied.
+    begins_at: Option<u64>,
+    /// Log index of this leader's newest proposal: the next plan waits until it is applied.
+    proposed_to: u64,
+    plan_soon: bool,
+    planned_at: u64,
+    pause_ms: u64,
+    /// Log index of the newest `ClockSetBack` entry: other commands are not proposed until that entry is applied.
+    set_back_at: u64,
+    /// How many more log entries the reports of other nodes may cause.
+    pub(super) allowances: Allowances,
+    /// Nodes that are configured with labels that their token does not allow, each with the reason as text.
+    pub(super) refused_labels: BTreeMap<NodeId, String>,
+    /// What the other nodes have reported; no list is empty.
+    pub(super) old_processes: BTreeMap<NodeId, Vec<OldProcess>>,
+    pub(super) network_limits: BTreeMap<NodeId, Vec<NetworkLimit>>,
+    /// The public names whose newest order did not depend on the check that they lead here.
+    pub(super) unchecked_orders: BTreeSet<String>,
+    /// The other nodes whose memory controller is off.
+    pub(super) without_memory_limits: Vec<NodeId>,
+    /// Commands that other modules asked for. The next plan proposes them.
+    queued: Vec<Command>,
+    pub(super) notices: Notices,
+    pub(super) uploads: Uploads,
+    /// By the number in their `CallKey::CopyVolume`.
+    pub(super) copy_orders: BTreeMap<u64, Ordered>,
+}
+
+impl Leading {
+    fn new(term: u64, set_back_at: u64, config: &Config, now: u64) -> Leading {
+        let mut observed = Observed::new(now);
+        observed.pace = config.pace;
+        observed.runs_tasks_as(config.node, config.task_users);
+        Leading {
+            term,
+            since: now,
+            old_data: OldData::default(),
+            verdicts: Verdicts::default(),
+            observed,
+            uploads: Uploads::default(),
+            copy_orders: BTreeMap::new(),
+            begins_at: None,
+            proposed_to: 0,
+            plan_soon: true,
+            planned_at: 0,
+            pause_ms: 0,
+            set_back_at,
+            allowances: Allowances::default(),
+            refused_labels: BTreeMap::new(),
+            old_processes: BTreeMap::new(),
+            network_limits: BTreeMap::new(),
+            unchecked_orders: BTreeSet::new(),
+            without_memory_limits: Vec::new(),
+            queued: Vec::new(),
+            notices: Notices::new(config.timings.notice_after_ms),
+        }
+    }
+
+    /// Whether the call with this id was made in this leader's current term (see `call_id`).
+    pub(super) fn has_made(&self, id: u64) -> bool {
+        self.term == id >> 32
+    }
+
+    pub(super) fn may_call(&self, key: CallKey, now: u64) -> bool {
+        self.observed.may_call(key, now)
+    }
+
+    /// Postpones the next plan until this entry is applied.
+    pub(super) fn holds_plan_until(&mut self, index: u64) {
+        self.proposed_to = self.proposed_to.max(index);
+    }
+
+    /// Records whether the node can reach this leader at the address that the leader advertises.
+    pub(super) fn record_way_back(&mut self, node: NodeId, has_way_back: bool, now: u64) {
+        self.observed.record_way_back(node, has_way_back, now);
+    }
+
+    /// Whether this leader has tried to call the node, and could not.
+    pub(super) fn cannot_call(&self, node: &NodeRecord) -> bool {
+        self.observed.reach().obstacle(node).is_some()
+    }
+
+    /// Records a node's report that it has given up this seat.
+    pub(super) fn has_given_up(&mut self, seat: MemberId) {
+        self.observed.member_removed(seat);
+        self.plan_soon = true;
+    }
+
+    /// Records the part of a node's report that is not in the replicated state.
+    pub(super) fn record_report(&mut self, node: NodeId, round_trip_ms: Option<u32>, task_users: TaskUsers) {
+        if let Some(ms) = round_trip_ms {
+            self.observed.record_round_trip(node, ms);
+        }
+        self.observed.runs_tasks_as(node, task_users);
+    }
+
+    /// Records the provider's answer to a call about machines. `began`: when the call began.
+    fn record_provided(&mut self, (key, began): (CallKey, u64), outcome: Provided, known: &[Known], now: u64, outbox: &mut Outbox) {
+        let observed = &mut self.observed;
+        match (key, outcome) {
+            (_, Provided::Disk(_)) => {}
+            (_, Provided::Launched { operation, id, address }) => {
+                observed.succeeded(key);
+                observed.launch_worked();
+                let found = observed.find(operation);
+                (found.id, found.address, found.state) = (Some(id), address, Some(InstanceState::Running));
+                found.problem.clear();
+            }
+            (_, Provided::Described(seen)) => {
+                observed.succeeded(key);
+                observed.described(&seen, known, began);
+            }
+            (CallKey::Terminate(operation), Provided::Done) => observed.find(operation).state = Some(InstanceState::Terminated),
+            (CallKey::Start(operation), Provided::Done) => {
+                // Back off as after a failure, because the machine may not come up. `heard` clears the back-off when the node sends a
+                // message.
+                observed.back_off(key, now);
+                let found = observed.find(operation);
+                found.state = Some(InstanceState::Pending);
+                found.problem.clear();
+            }
+            (CallKey::Stop(_), Provided::Done) => observed.back_off(key, now),
+            (_, Provided::Attached(attached)) => {
+                observed.succeeded(key);
+                observed.attachment.succeeded(attached, now);
+            }
+            (_, Provided::Done) => observed.succeeded(key),
+            (key, Provided::Failed { why, final_ }) => {
+                observed.back_off(key, now);
+                if key == CallKey::Attach {
+                    observed.attachment.failed(why.clone());
+                }
+                if let CallKey::Launch(operation) | CallKey::Start(operation) | CallKey::Stop(operation) | CallKey::Terminate(operation) =
+                    key
+                {
+                    let is_last_call = observed.launches.is_last_call(operation, began, observed.since);
+                    let found = observed.find(operation);
+                    found.problem = why.clone();
+                    match key {
+                        CallKey::Launch(_) if !final_ => observed.launches.unanswered(operation, now),
+                        CallKey::Launch(_) if is_last_call => {
+                            found.state = Some(InstanceState::Failed);
+                            observed.launch_refused(why.clone(), began, now);
+                        }
+                        // The machine no longer exists, which is the desired result.
+                        CallKey::Terminate(_) if final_ => found.state = Some(InstanceState::Terminated),
+                        _ => {}
+                    }
+                }
+                outbox.log(Level::Warn, format!("the provider's call {key:?} failed: {why}"));
+            }
+        }
+    }
+
+    /// Adds the term to the id, so that an answer to a call from an earlier term does not match a call of this term.
+    pub(super) fn call_id(&self, id: u64) -> u64 {
+        (self.term << 32) | (id & 0xffff_ffff)
+    }
+
+    /// Brings the observations up to date for a plan. Returns the queued commands that the plan must propose.
+    fn begin_plan(&mut self, state: &State, seat: &OwnSeat, now: u64) -> Vec<Command> {
+        self.plan_soon = false;
+        self.planned_at = now;
+        self.pause_ms = state.nodes.len().saturating_sub(NODES_WITHOUT_PAUSE) as u64;
+        self.observed.watch(state, now);
+        if let Some(consensus) = seat.consensus() {
+            let group = consensus.membership();
+            self.observed.watch_kinds(plan::kinds_known(state, &group), now);
+            self.observed.watch_voters(group.voters, now);
+        }
+        self.queued.drain(..).filter(|command| self.allowances.take(command, now)).collect()
+    }
+
+    fn queue(&mut self, command: Command) {
+        // A node's newer report about its tasks replaces the older one.
+        let reporter = |c: &Command| if let Command::TaskSeen { node, .. } = c { Some(*node) } else { None };
+        self.queued.retain(|c| *c != command && (reporter(c).is_none() || reporter(c) != reporter(&command)));
+        self.queued.push(command);
+        self.plan_soon = true;
+    }
+
+    pub(super) fn deadline(&self, applied: u64, now: u64) -> Option<u64> {
+        // The next plan waits for the leader's pending entries. It starts as soon as they are applied, so it needs no deadline.
+        if applied < self.begins_at?.max(self.proposed_to) {
+            return None;
+        }
+        if self.plan_soon && now < self.planned_at + self.pause_ms {
+            return Some(self.planned_at + self.pause_ms);
+        }
+        Some(self.planned_at.max(now.saturating_sub(PLAN_EVERY_MS)) + PLAN_EVERY_MS + PLAN_WAITS_MS)
+    }
+}
+
+impl Replica {
+    pub(super) fn check_leadership(&mut self) {
+        let term = self.seat.consensus().filter(|c| c.is_leader()).map(|c| c.term());
+        if self.leading.as_ref().map(|l| l.term) == term {
+            return;
+        }
+        if self.leading.take().is_some() {
+            self.fail_all("this node is no longer the leader");
+            self.outbox.push(Effect::LeaveRepositories);
+            self.outbox.log(Level::Info, "this node is no longer the leader".into());
+        }
+        let Some(term) = term else { return };
+        self.outbox.log(Level::Info, format!("this node is the leader in term {term}"));
+        self.time.restart_measurement();
+        let set_back_at = self.seat.unapplied(|command| matches!(command, Command::ClockSetBack(_)), self.applied.index()).unwrap_or(0);
+        self.leading = Some(Leading::new(term, set_back_at, &self.config, self.now.mono));
+    }
+
+    /// Runs the plan if it is due. Returns true if something was proposed.
+    pub(super) fn lead(&mut self) -> bool {
+        if self.leading.is_some() && self.seat.gives_up_leadership(&self.config) {
+            return false;
+        }
+        let Some(leading) = &self.leading else { return false };
+        let Some(begins_at) = leading.begins_at else {
+            // Correct the clock first: the term's first entry must carry the time that most clocks show, even if all nodes were off
+            // for a long time.
+            self.time.correct_clock(&self.state, &self.config, &self.seat, self.now, &mut self.outbox);
+            let proposed = self.propose(None, None, Command::Leading(self.config.node));
+            let leading = self.leading.as_mut().expect("checked above");
+            leading.begins_at = proposed.ok().map(|(_, index)| index);
+            return leading.begins_at.is_some();
+        };
+        let due = leading.planned_at + if leading.plan_soon { leading.pause_ms } else { PLAN_EVERY_MS } <= self.now.mono;
+        if !due || self.applied.index() < begins_at.max(leading.proposed_to) {
+            return false;
+        }
+        if let Some(correction) = self.time.correct_clock(&self.state, &self.config, &self.seat, self.now, &mut self.outbox) {
+            return self.set_clock_back(correction);
+        }
+        self.record_ports_in_use();
+        let departs = self.departs();
+        let Some(leading) = &mut self.leading else { return false };
+        leading.observed.hear_departure(self.config.node, departs, self.now.mono);
+        leading.observed.conditions.set(self.config.node, self.contact.conditions.list().to_vec(), self.now.mono);
+        let queued = leading.begin_plan(&self.state, &self.seat, self.now.mono);
+        let mut decisions = self.with_plan_input(plan::decide).unwrap_or_default();
+        decisions.extend(
+            queued
+                .into_iter()
+                .chain(self.tasks.own_news(&self.state, &self.config, self.leads_settled()))
+                .chain(super::projects::deploy_certificates::pass_changes(&self.state, &self.config))
+                .chain(self.state.offer_change(self.config.node, &self.config.offer))
+                .chain(own_update(&self.state, &self.config))
+                .chain(own_description(&self.state, &self.config).command)
+                .chain(self.state.architecture_change(self.config.node, &self.config.architecture))
+                .chain(self.state.docker_change(self.config.node, self.contact.docker.as_deref()))
+                .chain(self.state.zone_change(self.config.node, &self.config.time_zone))
+                .chain(self.trust.certificate_status_update(&self.state, &self.config))
+                .chain(forget_clients(&self.state, &self.config, &self.time, self.now.mono))
+                .map(Decision::Propose),
+        );
+        self.continue_key_distribution();
+        let mut proposed = false;
+        for decision in decisions {
+            if let (Decision::Propose(command), Some(leading)) = (&decision, &mut self.leading) {
+                leading.observed.proposed(command, self.now.mono);
+            }
+            proposed |= self.execute(decision);
+        }
+        self.monitors.stranded.invite_lost_nodes(&self.state, &self.config, self.now.mono, &mut self.outbox);
+        self.notify();
+        self.upload_backup();
+        proposed
+    }
+
+    fn set_clock_back(&mut self, correction: Command) -> bool {
+        let proposed = self.execute(Decision::Propose(correction));
+        if let Some(leading) = self.leading.as_mut().filter(|_| proposed) {
+            leading.set_back_at = leading.proposed_to;
+        }
+        proposed
+    }
+
+    /// Whether a `ClockSetBack` entry is waiting to be applied. Any command proposed during that wait would get a timestamp from before the
+    /// correction, and would move the cluster's time ahead again.
+    pub(super) fn is_setting_clock_back(&self) -> bool {
+        self.leading.as_ref().is_some_and(|leading| leading.set_back_at > self.applied.index())
+    }
+
+    pub(super) fn execute(&mut self, decision: Decision) -> bool {
+        match decision {
+            // Do not raise the ceiling while a join is waiting to be applied, because the joining node may run an older program.
+            Decision::Propose(Command::KindsAllow(_))
+                if self.seat.unapplied(|command| matches!(command, Command::Join { .. }), self.applied.index()).is_some() =>
+            {
+                false
+            }
+            Decision::Propose(command) => {
+                let (kind, is_launch) = (command.kind(), matches!(command, Command::Launch { .. }));
+                match self.propose(None, None, command) {
+                    Ok((_, index)) => {
+                        if let Some(leading) = &mut self.leading {
+                            leading.holds_plan_until(index);
+                            if is_launch {
+                                leading.observed.launches.proposed(index);
+                            }
+                        }
+                        true
+                    }
+                    // This is a bug in the plan. The plan must check `State::allows` first, because otherwise it plans the same command
+                    // again and again.
+                    Err(Refusal::NotYet) => {
+                        self.outbox.log(
+                            Level::Error,
+                            format!("internal error: the plan contains a command of kind {kind}, which the cluster does not allow yet"),
+                        );
+                        false
+                    }
+                    Err(_) => false,
+                }
+            }
+            Decision::Change(change) => {
+                let Some(consensus) = self.seat.consensus_mut() else { return false };
+                let accepted = consensus.propose_change(&change).is_ok();
+                if accepted {
+                    self.outbox.log(Level::Info, format!("proposed the membership change {change:?}"));
+                }
+                accepted
+            }
+            Decision::Transfer(member) => {
+                if let Some(consensus) = self.seat.consensus_mut().filter(|c| !c.is_transferring()) {
+                    consensus.transfer(member);
+                    return true;
+                }
+                false
+            }
+            Decision::Call(call) => {
+                self.call(call);
+                false
+            }
+        }
+    }
+
+    pub(super) fn call(&mut self, call: Call) {
+        let silent = if call == Call::Describe { self.with_plan_input(plan::silent_machines) } else { None };
+        let Some(leading) = &mut self.leading else { return };
+        let address = |state: &crate::logic::state::State, node: NodeId| state.nodes.get(&node).map(|n| n.address.clone());
+        let provide = match &call {
+            Call::AddMember { node, member } => {
+                let (Some(address), Some(keyring)) = (address(&self.state, *node), self.config.keyring.clone()) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::AddMember { node: *node, address, member: *member, keyring });
+            }
+            Call::RemoveMember { node, member } => {
+                let Some(address) = address(&self.state, *node) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::RemoveMember { node: *node, address, member: *member });
+            }
+            Call::Measure(nodes) => {
+                let id = leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::Measure { id: leading.call_id(id), nodes: nodes.clone() });
+            }
+            Call::Test { node } => {
+                let Some(address) = address(&self.state, *node) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::Test { node: *node, address });
+            }
+            Call::DeleteVolume { node, name, number } => {
+                let Some(address) = address(&self.state, *node) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::DeleteVolume { node: *node, address, name: name.clone(), number: *number });
+            }
+            Call::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
+            Call::Prune(repository) => return self.prune(*repository).unwrap_or_default(),
+            Call::StopPruning(_) => {
+                leading.observed.end_key(call.key());
+                self.outbox.push(Effect::StopPruning);
+                return self.plan_soon();
+            }
+            Call::LookAtPaths { node, paths } => {
+                let Some(address) = address(&self.state, *node) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::LookAtPaths { node: *node, address, paths: paths.clone() });
+            }
+            Call::DeleteFromBucket(repository) => return self.delete_from_bucket(*repository),
+            Call::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
+            Call::Disk(_, call) => ProviderCall::Disk(call.clone()),
+            Call::Certificate(step) => return self.ask_authority(step),
+            Call::Dns { name, addresses } => return self.set_dns(name.clone(), addresses.clone()),
+            Call::Launch(operation) => match launch_request(*operation, &self.state, &self.config) {
+                Some(request) => ProviderCall::Launch(request),
+                None => return,
+            },
+            Call::Describe => ProviderCall::Describe { silent: silent.unwrap_or_default() },
+            Call::Start { id, .. } => ProviderCall::Start { id: id.clone() },
+            Call::Stop { id, .. } => ProviderCall::Stop { id: id.clone() },
+            Call::Terminate { id, .. } | Call::EndTwin { id, .. } => ProviderCall::Terminate { id: id.clone() },
+            Call::Attach { ids, address } => ProviderCall::Attach { ids: ids.clone(), address: address.clone() },
+        };
+        let Some(leading) = &mut self.leading else { return };
+        let id = leading.observed.begin(call.key(), self.now.mono);
+        let script = super::projects::secret_encryption::open_provider(&self.state, &self.config);
+        self.outbox.push(Effect::Provide { id: leading.call_id(id), call: provide, script });
+    }
+
+    pub(super) fn handle_provided(&mut self, id: u64, outcome: Provided) {
+        let now = self.now.mono;
+        let known = known_instances(&self.state, &self.config, self.leading.as_ref(), self.now.mono);
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        let Some((key, began)) = leading.observed.end(id & 0xffff_ffff) else { return };
+        leading.plan_soon = true;
+        match (key, outcome) {
+            (CallKey::Disk(..) | CallKey::Disks, outcome) | (_, outcome @ Provided::Disk(_)) => self.handle_disk_answer(key, outcome),
+            (key, outcome) => leading.record_provided((key, began), outcome, &known, now, &mut self.outbox),
+        }
+    }
+
+    pub(super) fn handle_paths_seen(&mut self, node: NodeId, asked: Vec<String>, filled: Option<Vec<String>>) {
+        if let Some(leading) = self.leading.as_mut().filter(|leading| leading.observed.is_under_way(CallKey::LookAtPaths(node))) {
+            leading.observed.end_key(CallKey::LookAtPaths(node));
+            leading.observed.host_paths.set(node, asked, filled, self.now.mono);
+            leading.plan_soon = true;
+        }
+    }
+
+    pub(super) fn handle_measured(&mut self, id: u64, nodes: BTreeMap<NodeId, Counters>) {
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        if leading.observed.end(id & 0xffff_ffff).is_some() {
+            leading.observed.gauges.measured(&self.state, nodes, self.now.mono);
+            leading.plan_soon = true;
+        }
+    }
+
+    /// Handles a node's answer to `AddMember`, `RemoveMember` or `DeleteVolume`. `ok` is false if the call failed.
+    pub(super) fn handle_node_answer(&mut self, key: CallKey, ok: bool) {
+        let now = self.now.mono;
+        let Some(leading) = &mut self.leading else { return };
+        if !leading.observed.end_key(key) {
+            return;
+        }
+        leading.plan_soon = true;
+        match key {
+            CallKey::AddMember(member) if ok => {
+                leading.observed.succeeded(key);
+                leading.observed.member_added(member);
+                self.handle_keys_stored(member);
+            }
+            CallKey::RemoveMember(member) if ok => leading.observed.member_removed(member),
+            CallKey::DeleteVolume(number) if ok => {
+                leading.observed.succeeded(key);
+                self.propose_soon(Command::Volume(VolumeChange::Forget(number)));
+            }
+            _ => leading.observed.back_off(key, now),
+        }
+    }
+
+    pub(super) fn heard(&mut self, node: NodeId) {
+        let Some(leading) = &mut self.leading else { return };
+        leading.observed.hear(node, self.now.mono);
+        let Some(record) = self.state.nodes.get(&node) else { return };
+        if matches!(record.state, NodeState::Joining | NodeState::Lost) {
+            leading.plan_soon = true;
+        } else if let Some(instance) = self.state.instance_of(node) {
+            leading.observed.succeeded(CallKey::Start(instance.operation));
+        }
+    }
+
+    pub(super) fn handle_unreachable(&mut self, node: NodeId) {
+        let members: Vec<MemberId> = self.state.nodes.get(&node).and_then(|n| n.member).into_iter().collect();
+        if let Some(consensus) = self.seat.consensus_mut() {
+            for member in members {
+                consensus.unreachable(member);
+            }
+        }
+        self.contact.record_silent(node, self.now.mono);
+        if let Some(leading) = &mut self.leading {
+            if !leading.observed.is_unreachable(node) {
+                leading.plan_soon = true;
+            }
+            leading.observed.set_unreachable(node);
+        }
+    }
+
+    /// Whether this node leads and has applied everything that earlier leaders decided.
+    pub(super) fn leads_settled(&self) -> bool {
+        self.leading.as_ref().and_then(|l| l.begins_at).is_some_and(|at| self.applied.index() >= at)
+    }
+
+    /// Called when an administrator wants to remove this leader's node. The plan then makes another node a voter that can take over.
+    pub(super) fn ask_to_step_down(&mut self) {
+        if let Some(leading) = &mut self.leading {
+            leading.observed.ask_to_step_down(self.now.mono);
+            leading.plan_soon = true;
+        }
+    }
+
+    pub(super) fn plan_soon(&mut self) {
+        if let Some(leading) = &mut self.leading {
+            leading.plan_soon = true;
+        }
+    }
+
+    pub(super) fn propose_soon(&mut self, command: Command) {
+        if let Some(leading) = &mut self.leading {
+            leading.queue(command);
+        }
+    }
+
+    /// Runs `f` on the leader's planning input. `None` if this node does not lead.
+    pub(super) fn with_plan_input<T>(&self, f: impl Fn(&PlanInput) -> T) -> Option<T> {
+        let (leading, consensus) = (self.leading.as_ref()?, self.seat.consensus()?);
+        let caught_up = |member| consensus.is_caught_up(member);
+        Some(f(&PlanInput {
+            state: &self.state,
+            membership: &consensus.membership(),
+            observed: &leading.observed,
+            me: self.config.node,
+            now: self.now,
+            clock: self.time.clock(),
+            lost_after_ms: self.config.timings.lost_after_ms,
+            swap_after_ms: self.config.timings.swap_after_ms,
+            join_expires_ms: self.config.timings.join_expires_ms,
+            older_programs_ms: self.config.timings.older_programs_ms,
+            has_provider: self.config.has_provider,
+            authority: authority(&self.state, &self.config),
+            order_waits_ms: self.config.timings.order_waits_ms,
+            caught_up: &caught_up,
+        }))
+    }
+}
+
+fn known_instances(state: &State, config: &Config, leading: Option<&Leading>, now: u64) -> Vec<Known> {
+    let Some(leading) = leading else { return Vec::new() };
+    let was_heard = |node: NodeId| {
+        let recently = leading.observed.heard_at(node) + HEARD_RECENTLY_MS > now;
+        node == config.node || leading.observed.has_heard(node) && recently
+    };
+    let alive = state.instances.values().filter(|i| !i.ended());
+    alive
+        .map(|i| Known {
+            operation: i.operation,
+            id: i.id.clone(),
+            expected: i.node.is_some_and(was_heard) || i.id.is_none() && i.desired != InstanceDesired::Terminated,
+            node_address: i.node.and_then(|node| state.nodes.get(&node)).map(|node| node.address.clone()),
+        })
+        .collect()
+}

@@ -1,0 +1,3 @@
+//! Machines from a provider, and how many there are.
+
+pub(super) mod launch;

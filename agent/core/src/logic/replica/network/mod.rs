@@ -1,0 +1,6 @@
+//! The network: addresses, links, ports, public names and certificates.
+
+pub(super) mod certificates;
+pub(super) mod dns;
+pub(super) mod hidden_nodes;
+pub(super) mod limits;

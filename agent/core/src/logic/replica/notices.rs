@@ -1,0 +1,102 @@
+//! Reports when a problem begins or ends, by posting a notice to the URL in the cluster's option `notify`. `logic/notices.rs` decides what
+//! is new.
+//!
+//! The leader posts all problems except one: a manager that has no leader posts that itself.
+
+use super::Replica;
+use crate::logic::{notices::Notices, plan};
+use disco_model::{
+    cluster::{
+        notice,
+        notice::{Line, Posted},
+    },
+    command::Command,
+    io::{Effect, Level},
+    problem::Problem,
+};
+
+/// What this process has posted about its missing leader. It is not stored, because no log entry can be written without a leader.
+pub(super) struct Outage {
+    notices: Notices,
+    posted: Posted,
+}
+
+impl Outage {
+    pub(super) fn new(after_ms: u64) -> Outage {
+        Outage { notices: Notices::new(after_ms), posted: Posted::new() }
+    }
+}
+
+impl Replica {
+    /// Posts that this manager has no leader, and later that it has one again.
+    pub(super) fn notify_outage(&mut self) {
+        let (now, name) = (self.now.mono, &self.config.name);
+        let is_wanted = self.seat.is_member() && !self.outbox.has_stopped() && !self.state.destroying;
+        let Some(url) = self.state.settings.notify.as_ref().filter(|_| is_wanted && self.monitors.outage.notices.is_due(now)) else {
+            return;
+        };
+        let problem = self.leaderless().map(|why| Line::new(format!("node {name} leaderless"), format!("{name} has no leader: {why}")));
+        let Outage { notices, posted } = &mut self.monitors.outage;
+        if let Some(new) = notices.unrecorded() {
+            *posted = new.clone();
+        }
+        notices.look(problem.into_iter().collect(), Some(posted), now);
+        if let Some((number, notice)) = notices.next(url, &self.state.name, Some(posted), now) {
+            // This id has the term 0, so it differs from the ids of all leaders (`call_id`).
+            self.outbox.push(Effect::Notify { id: number.into(), notice });
+        }
+    }
+
+    /// Called by the leader after each plan.
+    pub(super) fn notify(&mut self) {
+        let (now, after_ms) = (self.now.mono, self.config.timings.notice_after_ms);
+        let wanted = self.state.settings.notify.is_some() && !self.state.destroying;
+        let Some(leading) = &mut self.leading else { return };
+        if !wanted {
+            leading.notices = Notices::new(after_ms);
+            return;
+        }
+        if !leading.notices.is_due(now) {
+            return;
+        }
+        let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
+        let problems = self.problems(&unplaced).iter().map(Line::from).collect();
+        let (Some(leading), Some(url)) = (&mut self.leading, &self.state.settings.notify) else { return };
+        let posted = self.state.noticed.as_ref();
+        leading.notices.look(problems, posted, now);
+        if let Some((number, notice)) = leading.notices.next(url, &self.state.name, posted, now) {
+            let id = leading.call_id(number.into());
+            self.outbox.push(Effect::Notify { id, notice });
+        }
+        self.record_notice();
+    }
+
+    /// Proposes a log entry that records the posted problems, if the state does not contain them yet.
+    fn record_notice(&mut self) {
+        if let Some(posted) = self.leading.as_ref().and_then(|leading| leading.notices.unrecorded().cloned()) {
+            self.propose_soon(Command::Noticed(posted));
+        }
+    }
+
+    pub(super) fn handle_notified(&mut self, id: u64, outcome: Result<(), String>) {
+        let now = self.now.mono;
+        if let Ok(number) = u32::try_from(id) {
+            if let Err(why) = &outcome {
+                self.outbox.log(Level::Warn, format!("cannot post whether this manager has a leader: {why}"));
+            }
+            return self.monitors.outage.notices.answered(number, outcome, now);
+        }
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        leading.notices.answered(id as u32, outcome, now);
+        if let Some(why) = self.notices_fail() {
+            self.outbox.log(Level::Warn, why.to_string());
+        }
+        self.record_notice();
+    }
+
+    /// Why the last notice could not be posted. The status shows this as a problem, but no notice is posted about it.
+    pub(super) fn notices_fail(&self) -> Option<Problem> {
+        let (why, url) = (self.leading.as_ref()?.notices.failure()?, self.state.settings.notify.as_ref()?);
+        Some(Problem::NoticesFail { url: notice::shown(url), why: why.into() })
+    }
+}

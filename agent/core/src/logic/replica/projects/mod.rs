@@ -1,0 +1,6 @@
+//! Projects: what a folder applies, with its versions, scripts, keys, secrets, builds and deploys.
+
+pub(super) mod deploy_certificates;
+pub(super) mod scripting;
+pub(super) mod secret_encryption;
+pub(super) mod secrets;

@@ -1,0 +1,225 @@
+//! Handles questions, which are user requests that a project's script must answer: what `disco apply` would change, or the value of an
+//! expression.
+//!
+//! A project answers one such question at a time. A question to another project waits for at most one turn (`SCRIPT_TURN_MS`).
+
+use super::{Running, Scripting};
+use crate::logic::{
+    kinds, plan,
+    replica::{Replica, outbox::Outbox, projects::secret_encryption::seal_version, proposals::check_room},
+    state::{Outcome, State},
+};
+use disco_model::{
+    base::{ids::Ticket, limits::SCRIPT_CALLS_MAX},
+    network::open_port::open_ports,
+    projects::{
+        builds::PlannedBuilds,
+        permissions::Rights,
+        project::Project,
+        script::{Declaration, Hook, ModuleSet, ScriptReport},
+        version::{PlanOf, Version},
+    },
+    query::{Answer, Plan},
+    volumes::{disk::WantedDisks, local_files, local_files::WantedFiles, local_volumes::Roots},
+};
+use std::sync::Arc;
+
+const TOO_EARLY: &str = "Compose files and the newest options of services and copies need a finished upgrade: run `disco upgrade --finish`";
+
+pub(super) struct Question {
+    pub ticket: Ticket,
+    pub project: Project,
+    hook: Hook,
+    /// The modules to plan with. An expression is evaluated with the modules that are currently loaded.
+    modules: Option<Arc<ModuleSet>>,
+    /// The modules are those of a stored version.
+    is_return: bool,
+    /// `false`: the client has a deploy certificate.
+    is_admin: bool,
+}
+
+impl Scripting {
+    pub(super) fn ask_next_question(&mut self, state: &State, now: u64, outbox: &mut Outbox) {
+        while self.questions_turn_ends(now).is_none() {
+            let answering = &self.answering;
+            let is_free = |question: &Question| answering.iter().all(|running| running.request.project != question.project);
+            let Some(at) = self.questions.iter().position(is_free) else { return };
+            let Some(question) = self.questions.remove(at) else { return };
+            let timetable = self.timetables.iter().find(|timetable| timetable.project == question.project);
+            let modules = match (&question.modules, timetable) {
+                (Some(modules), _) => modules.clone(),
+                (None, Some(timetable)) => timetable.loaded.clone().unwrap_or_default(),
+                (None, None) => {
+                    outbox.refuse(question.ticket, "not_found", format!("there is no project `{}`", question.project));
+                    continue;
+                }
+            };
+            let term = self.term.unwrap_or(0);
+            let id = self.call_script(question.project.clone(), modules, term, question.hook.clone(), state, outbox);
+            self.answering.push(Running { id, since: now, request: question });
+        }
+    }
+
+    pub(super) fn questions_deadline(&self, now: u64) -> Option<u64> {
+        self.questions_turn_ends(now).filter(|_| !self.questions.is_empty())
+    }
+
+    fn questions_turn_ends(&self, now: u64) -> Option<u64> {
+        self.answering.iter().map(Running::turn_ends).filter(|ends| *ends > now).max()
+    }
+
+    pub(in crate::logic::replica) fn forget(&mut self, ticket: Ticket) {
+        self.questions.retain(|question| question.ticket != ticket);
+    }
+}
+
+impl Replica {
+    pub(in crate::logic::replica) fn handle_plan(
+        &mut self,
+        ticket: Ticket,
+        project: Project,
+        of: PlanOf,
+        is_admin: bool,
+        rights: Option<Rights>,
+    ) {
+        if self.leading.is_none() {
+            let answer = self.redirect();
+            return self.outbox.reply(ticket, answer);
+        }
+        let is_return = matches!(of, PlanOf::Rollback(_));
+        match self.version_to_plan(&project, of) {
+            Ok(mut set) => {
+                set.rights = Rights::common(set.rights, rights);
+                self.ask_script(Question { ticket, project, hook: Hook::Configure, modules: Some(Arc::new(set)), is_return, is_admin })
+            }
+            Err(Outcome::Refused { code, why, reason }) => self.outbox.reply(ticket, Answer::Refused { code, why, reason }),
+            Err(other) => unreachable!("only refusals are errors, not {other:?}"),
+        }
+    }
+
+    /// The modules of a plan have the version 0.
+    fn version_to_plan(&self, project: &Project, of: PlanOf) -> Result<ModuleSet, Outcome> {
+        let draft = match of {
+            PlanOf::Draft(draft) => draft,
+            PlanOf::Rollback(number) => {
+                return Ok(ModuleSet { version: 0, ..self.state.rollback_target(project, number)?.clone() });
+            }
+        };
+        let keyring = self.config.keyring.as_ref().ok_or_else(|| Outcome::Refused {
+            code: "unavailable",
+            why: "the leader has no keys yet".into(),
+            reason: None,
+        })?;
+        let version =
+            seal_version(keyring, &self.state, project, draft).map_err(|why| Outcome::Refused { code: "invalid", why, reason: None })?;
+        self.state.check_version(project, &version)?;
+        let Version { files, secrets, images, rights, .. } = version;
+        let kind = self.state.kind_of_new_versions();
+        Ok(ModuleSet { pushed_ms: self.state.stamp_ms, files, secrets, images, rights, kind, ..ModuleSet::default() })
+    }
+
+    pub(in crate::logic::replica) fn handle_eval(&mut self, ticket: Ticket, project: Project, expression: String) {
+        self.ask_script(Question { ticket, project, hook: Hook::Eval { expression }, modules: None, is_return: false, is_admin: true });
+    }
+
+    fn ask_script(&mut self, question: Question) {
+        if self.leading.is_none() {
+            let answer = self.redirect();
+            return self.outbox.reply(question.ticket, answer);
+        }
+        if !self.leads_settled() || self.script.questions.len() >= SCRIPT_CALLS_MAX {
+            return self.outbox.reply(question.ticket, Answer::Busy);
+        }
+        self.script.questions.push_back(question);
+    }
+
+    pub(super) fn answer_question(&mut self, question: Question, outcome: Result<ScriptReport, String>) {
+        let mut registry_without_login = String::new();
+        let outcome = outcome.and_then(|mut report| {
+            let Some((registry, error)) = report.unresolved.take() else { return Ok(report) };
+            registry_without_login = registry;
+            Err(error)
+        });
+        let answer = match (&question.modules, outcome) {
+            (Some(set), Ok(report)) => Answer::Planned(Box::new(self.plan_of(&question, set, report))),
+            (Some(_), Err(error)) => Answer::Planned(Box::new(Plan {
+                error,
+                registry_without_login,
+                images: self.state.allows(kinds::VERSIONS).then(Default::default),
+                chosen: self.state.allows(kinds::SCOPES).then(Default::default),
+                ..Plan::default()
+            })),
+            (None, Ok(report)) => Answer::Evaluated { value: report.value, error: String::new() },
+            (None, Err(error)) => Answer::Evaluated { value: String::new(), error },
+        };
+        self.outbox.reply(question.ticket, answer);
+    }
+
+    fn plan_of(&self, question: &Question, set: &ModuleSet, report: ScriptReport) -> Plan {
+        let (state, project) = (&self.state, &question.project);
+        let declared = report.declared.unwrap_or_default();
+        let local_images: Vec<String> = declared.local_images().into_iter().collect();
+        let local_files = missing_files(project, &declared, state);
+        let mut declared = declared.with_full_names(project);
+        state.complete_version(project, set, set.rights, &mut declared);
+        let only = set.scope().only.into_iter().map(|name| project.full_name(&name));
+        let chosen =
+            only.filter(|name| !declared.leaves(name)).filter_map(|name| Some((name.clone(), declared.services.get(&name)?.clone())));
+        let chosen = state.allows(kinds::SCOPES).then(|| chosen.collect());
+        let secrets = state.secret_changes(project, set, question.is_return);
+        let checked = state.check_declaration(project, &declared, set, &secrets, question.is_return && question.is_admin);
+        let checked = checked.and_then(|()| state.with_settings(&declared.settings)).and_then(|_| check_room(state, &self.seat));
+        let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { state.check_adds_no_disk(&declared) });
+        // No `disco` sends anything for a stored version.
+        let unsent =
+            local_files.first().filter(|_| question.is_return).map(|files| format!("this version lacks the files of {}", files.path));
+        let checked = checked.and_then(|()| unsent.map_or(Ok(()), Err));
+        let is_early = declared.kind() >= kinds::COMPOSE && !state.allows(declared.kind());
+        let others = state.services.iter().filter(|(name, _)| !project.owns(name)).map(|(_, service)| service.spec());
+        let before = state.largest_disk();
+        let largest_gib = declared.backups.iter().flat_map(|all| all.disks.values().copied()).fold(before, u32::max);
+        let of_return = if question.is_return { plan::not_restored(state, project, &declared, set, &secrets) } else { Vec::new() };
+        Plan {
+            changes: plan::changes(state, project, &declared, set, question.is_return),
+            users: self.with_plan_input(|input| plan::user_changes(input, project, &declared)).unwrap_or_default(),
+            error: if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() },
+            warnings: [
+                report.warnings,
+                plan::dead_links(state, project, &declared),
+                plan::on_volunteers(state, project, &declared),
+                plan::unprotected_ports(project, &declared),
+                plan::interruptions(state, project, &declared, &secrets),
+                state.unshared(project, set),
+                of_return,
+            ]
+            .concat(),
+            registry_without_login: String::new(),
+            node_builds: state.allows(kinds::BUILDS).then(|| PlannedBuilds {
+                may_build: set.rights.is_none_or(Rights::may_build),
+                is_admin: question.is_admin,
+                ..state.planned_builds(project, &declared, &local_images)
+            }),
+            local_images,
+            chosen,
+            builds: report.builds,
+            local_files,
+            open_ports: open_ports(others.chain(declared.services.values())),
+            nodes_max: declared.settings.nodes.map_or(state.settings.nodes, |change| change.0).map(|range| range.max),
+            disks: WantedDisks { largest_gib, grows: largest_gib > before },
+            images: state.allows(kinds::VERSIONS).then(|| declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
+        }
+    }
+}
+
+/// The local files and folders (beside cluster.js) that the declaration refers to, but that are missing from the modules' file list.
+fn missing_files(project: &Project, declared: &Declaration, state: &State) -> Vec<WantedFiles> {
+    let written = local_files::written(declared.services.values());
+    let roots = state.allows(kinds::LOCAL_VOLUMES).then(|| Roots::new(declared.services.values(), &state.local_volumes(project)));
+    let exists = |path: &str| state.volume(&project.full_name(&local_files::volume_name(path))).is_some();
+    let wanted = |path: String| {
+        let part = roots.as_ref().and_then(|roots| roots.part_of(&path, false));
+        let has_volume = exists(&path) || part.as_ref().is_some_and(|part| exists(&part.root));
+        WantedFiles { is_written: part.is_some() || written.contains(&path), has_volume, path }
+    };
+    declared.missing_files().into_iter().map(wanted).collect()
+}

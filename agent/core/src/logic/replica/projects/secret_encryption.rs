@@ -1,0 +1,120 @@
+//! Seals secrets for the log, and opens them again, with the cluster's key.
+
+use crate::logic::{
+    kinds,
+    replica::Config,
+    seal::Sealer,
+    state::{SecretRecord, State, bounded},
+};
+use disco_model::{
+    base::{
+        codec,
+        limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, SECRET_BYTES_MAX},
+    },
+    command::{Command, ProjectChange},
+    io::Keyring,
+    projects::{
+        project::Project,
+        secret::{PROVIDER, REGISTRY, SecretName, SecretValue, is_secret_name},
+        version::{Draft, SealedSecrets, StackSecret, Version},
+    },
+    services::service::is_name,
+};
+use minicbor::bytes::ByteVec;
+use std::collections::BTreeMap;
+
+/// The log command that sets a secret.
+///
+/// # Errors
+/// Why the value is not allowed.
+pub(in crate::logic::replica) fn seal_secret(keyring: &Keyring, key: SecretName, value: &SecretValue) -> Result<Command, String> {
+    let sealed = seal(&Sealer::new(&keyring.secrets_key), &key, value)?;
+    Ok(Command::Project { project: key.project, change: ProjectChange::SecretSet { name: key.name, sealed } })
+}
+
+/// Like [`seal_secret`], for several secrets.
+pub(in crate::logic::replica) fn seal_secrets(
+    keyring: &Keyring,
+    project: Project,
+    values: BTreeMap<String, SecretValue>,
+) -> Result<Command, String> {
+    let change = ProjectChange::SecretsSet(seal_all(keyring, &project, values)?);
+    Ok(Command::Project { project, change })
+}
+
+pub(in crate::logic::replica) fn seal_all(
+    keyring: &Keyring,
+    project: &Project,
+    values: BTreeMap<String, SecretValue>,
+) -> Result<BTreeMap<String, ByteVec>, String> {
+    let sealer = Sealer::new(&keyring.secrets_key);
+    let one = |(name, value): (String, SecretValue)| match seal(&sealer, &SecretName::new(project.clone(), &name), &value) {
+        Ok(sealed) => Ok((name, sealed.into())),
+        Err(why) => Err(format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX))),
+    };
+    values.into_iter().map(one).collect()
+}
+
+/// The version for the log.
+///
+/// # Errors
+/// Which secret is not allowed, and why.
+pub(in crate::logic::replica) fn seal_version(
+    keyring: &Keyring,
+    state: &State,
+    project: &Project,
+    draft: Draft,
+) -> Result<Version, String> {
+    let (sealer, mut secrets) = (Sealer::new(&keyring.secrets_key), SealedSecrets::new());
+    for (name, StackSecret { stack, value }) in draft.secrets {
+        let refuse = |why: String| format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX));
+        // A version must not replace the login for a registry.
+        if !is_secret_name(&name) || name.contains('/') || !is_name(&stack) {
+            return Err(refuse("no secret of a stack has such a name".into()));
+        }
+        let sealed = seal(&sealer, &SecretName::new(project.clone(), &name), &value).map_err(refuse)?;
+        secrets.insert(name, StackSecret { stack, value: sealed.into() });
+    }
+    let sender = draft.sender.and_then(|key| Some(state.admins.as_ref()?.find(&key)?.name.clone()));
+    let [author, subject] = [sender.or(draft.commit_author), draft.commit_subject]
+        .map(|text| text.filter(|_| state.allows(kinds::FAILED_UPDATES)).map(|text| bounded(&text, EVENT_TEXT_BYTES_MAX)));
+    Ok(Version {
+        files: draft.files,
+        secrets: Some(secrets),
+        images: Some(draft.images),
+        rights: None,
+        commit: draft.commit,
+        author,
+        subject,
+    })
+}
+
+fn seal(sealer: &Sealer, key: &SecretName, value: &SecretValue) -> Result<Vec<u8>, String> {
+    if value.as_bytes().is_empty() || value.as_bytes().len() > SECRET_BYTES_MAX {
+        return Err(format!("a secret must have 1 to {SECRET_BYTES_MAX} bytes, but this one has {}", value.as_bytes().len()));
+    }
+    if key.name.starts_with(REGISTRY) && value.as_login().is_none() {
+        return Err("the login for a registry must have the form USER:PASSWORD".into());
+    }
+    Ok(sealer.seal(&codec::encode(key), value.as_bytes()))
+}
+
+/// Decrypts a secret for a node or a service. Returns `None` for the cluster's own secrets, which nodes and services never get.
+pub(super) fn open_secret(key: &SecretName, record: &SecretRecord, config: &Config) -> Option<SecretValue> {
+    if key.is_reserved() { None } else { open(key, record, config) }
+}
+
+/// Like [`open_secret`], for the secret that the state has under this name.
+pub(in crate::logic::replica) fn open_named(key: &SecretName, state: &State, config: &Config) -> Option<SecretValue> {
+    open_secret(key, state.secrets.as_ref()?.get(key)?, config)
+}
+
+/// Decrypts the provider's script and token. Only a leader calls this, for a call of that script.
+pub(in crate::logic::replica) fn open_provider(state: &State, config: &Config) -> Option<SecretValue> {
+    open(&SecretName::new(Project::FIRST, PROVIDER), state.secret(&Project::FIRST, PROVIDER)?, config)
+}
+
+fn open(key: &SecretName, record: &SecretRecord, config: &Config) -> Option<SecretValue> {
+    let sealer = Sealer::new(&config.keyring.as_ref()?.secrets_key);
+    sealer.open(&codec::encode(key), &record.sealed).map(SecretValue::new)
+}

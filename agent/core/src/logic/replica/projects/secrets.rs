@@ -1,0 +1,53 @@
+//! Encrypts secrets on the leader, and decrypts those that a node's tasks need. Only managers have the key (`Keyring::secrets_key`).
+
+use super::{
+    deploy_certificates::add_briefings,
+    secret_encryption::{open_named, open_secret},
+};
+use crate::logic::replica::{
+    Replica,
+    network::{certificates::add_certificates, hidden_nodes::add_hidden_nodes},
+};
+use disco_model::{
+    base::ids::{NodeId, Ticket},
+    projects::{project::Project, secret, secret::SecretName},
+    query::Answer,
+    services::task::{Orders, TaskNumber},
+};
+
+impl Replica {
+    pub(in crate::logic::replica) fn orders_without_tables(&self, node: NodeId) -> Orders {
+        let mut tasks = self.state.orders_of(node);
+        let next_images = self.state.next_images_of(node);
+        let needed = self.state.secrets_for(&tasks, &next_images);
+        let mut secrets = needed.filter_map(|(key, record)| Some((key.clone(), open_secret(key, record, &self.config)?))).collect();
+        add_briefings(&mut tasks, &mut secrets, &self.state, &self.config);
+        Orders { index: self.applied.index(), tasks, secrets, next_images, ..Orders::default() }
+    }
+
+    /// Builds the orders for a node (its tasks and everything that they need) from this manager's copy of the state.
+    pub(in crate::logic::replica) fn orders_for(&self, node: NodeId) -> Orders {
+        let mut ingress = self.state.ingress_of(node, |key| open_named(key, &self.state, &self.config));
+        add_certificates(&mut ingress, &self.state, &self.config);
+        let mut links = Box::new(self.state.links_of(node));
+        add_hidden_nodes(node, &mut links, &self.state, &self.config, self.leading.as_ref());
+        Orders { links, ingress: Box::new(ingress), ..self.orders_without_tables(node) }
+    }
+
+    pub(in crate::logic::replica) fn handle_task_secrets(&mut self, ticket: Ticket, task: TaskNumber) {
+        let secrets = self.tasks.supervisor().secrets_of(task);
+        self.outbox.reply(ticket, Answer::TaskSecrets(secrets));
+    }
+
+    pub(in crate::logic::replica) fn handle_script_secret(&mut self, ticket: Ticket, project: &Project, name: &str) {
+        let key = SecretName::new(project.clone(), name);
+        let value = open_named(&key, &self.state, &self.config);
+        self.outbox.reply(ticket, Answer::ScriptSecret(value));
+    }
+
+    pub(in crate::logic::replica) fn handle_registry_login(&mut self, ticket: Ticket, project: &Project, host: &str) {
+        let found = self.state.secrets.as_ref().and_then(|secrets| secret::login(secrets, project, host));
+        let login = found.and_then(|(key, record)| open_secret(key, record, &self.config));
+        self.outbox.reply(ticket, Answer::RegistryLogin(login));
+    }
+}

@@ -1,0 +1,58 @@
+//! Determines which container images this node must have, and which nodes it can get an image from.
+
+use crate::logic::{
+    replica::{
+        Config, Replica,
+        cluster::{contact::Contact, own_seat::OwnSeat},
+        outbox::Outbox,
+    },
+    state::State,
+};
+use disco_model::{
+    base::{
+        digest::Digest,
+        ids::{NodeId, Ticket},
+        limits::IMAGE_SOURCES_MAX,
+    },
+    io::Effect,
+    query::{Answer, ImageSources},
+    services::container::Image,
+};
+
+#[derive(Default)]
+pub(in crate::logic::replica) struct Images {
+    /// The list that was last sent to the driver.
+    kept: Vec<Image>,
+    /// See `Input::ImagesAwaited`.
+    pub(in crate::logic::replica) are_awaited: bool,
+}
+
+impl Images {
+    fn sources(&self, digest: Digest, state: &State, config: &Config, seat: &OwnSeat, contact: &Contact) -> ImageSources {
+        let me = config.node;
+        let is_pushed = self.kept.iter().any(|image| image.digest == Some(digest));
+        let nodes: Vec<(NodeId, String)> = match seat.consensus() {
+            Some(_) => state.nodes_with_image(digest, is_pushed, me).into_iter().map(|n| (n.id, n.address.clone())).collect(),
+            // A worker knows only managers.
+            None => contact.managers().iter().map(|peer| (peer.node, peer.address.clone())).collect(),
+        };
+        let nodes = nodes.into_iter().take(IMAGE_SOURCES_MAX).collect();
+        ImageSources { nodes, is_complete: seat.is_member(), is_pushed }
+    }
+
+    /// Sends the image driver the list of images that this node must keep, if the list changed. On a worker, the list is empty.
+    pub(super) fn refresh(&mut self, state: &State, seat: &OwnSeat, outbox: &mut Outbox) {
+        let images = if seat.is_member() { state.images_of_managers() } else { Vec::new() };
+        if images != self.kept {
+            self.kept.clone_from(&images);
+            outbox.push(Effect::Images(images));
+        }
+    }
+}
+
+impl Replica {
+    pub(in crate::logic::replica) fn handle_image_sources(&mut self, ticket: Ticket, digest: Digest) {
+        let sources = self.tasks.images.sources(digest, &self.state, &self.config, &self.seat, &self.contact);
+        self.outbox.reply(ticket, Answer::ImageSources(sources));
+    }
+}

@@ -1,0 +1,373 @@
+//! Manages this node's tasks. Gets the node's orders (the list of tasks that it must run), and reports the tasks' state to the cluster.
+//!
+//! A Raft member reads its orders from its own copy of the state; any other node gets them in the answer to a report. When the daemon
+//! starts, its copy of the state may be old. The daemon therefore first asks a leader, and gets a log index with the answer. The daemon
+//! uses its copy only once the copy has reached that index. After each input, the daemon compares the cluster's record of the tasks with
+//! the supervisor's data. It keeps reporting any difference until the record is correct.
+//!
+//! The latest orders from a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows
+//! these stored orders after a while. Until then, running tasks keep running, but tasks that end are not started again.
+
+use super::images::Images;
+use crate::logic::{
+    replica::{Config, Replica, cluster::own_seat::OwnSeat, outbox::Outbox},
+    state::State,
+    supervisor::TaskSupervisor,
+};
+use disco_model::{
+    base::{codec, ids::Now},
+    command::Command,
+    io::{Effect, Level},
+    network::{
+        ingress::IngressTable,
+        link::{LinkTable, PublishedPort},
+    },
+    services::{
+        drain_order::DrainOrders,
+        sleep::{Demand, Supply},
+        task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
+    },
+    volumes::lease::LAPSED,
+};
+
+/// Minimum time between two reports that are triggered by a change in a task's state.
+const NEWS_INTERVAL_MS: u64 = 100;
+/// How long a node waits for its tasks to end if it was removed, or if it must end its tasks before it stops.
+const LEAVE_WITHIN_MS: u64 = 15_000;
+/// A lease is ignored if the answer that grants it took longer than this to arrive, measured by the wall clock. The machine may have been
+/// suspended meanwhile, and its monotonic clock does not advance during a suspension.
+const ANSWERED_WITHIN_MS: u64 = 15_000;
+
+#[derive(Default)]
+pub(in crate::logic::replica) struct Tasks {
+    supervisor: TaskSupervisor,
+    pub(in crate::logic::replica) images: Images,
+    /// The newest orders that a leader has sent since the daemon started; `None` until the first ones arrive.
+    answered: Option<Orders>,
+    orders_are_old: bool,
+    /// How often the orders of any node may have changed.
+    changes: u64,
+    /// `assigned` is the digest of the orders on disk. It is used to write the orders only when they change. `remembered` holds the orders
+    /// that were on disk at the start. They are kept until a leader answers, or until the node stops waiting for an answer.
+    assigned: Option<u64>,
+    remembered: Option<Orders>,
+    stored_orders_at: u64,
+    /// True while `answered` contains the orders from disk. The first orders from a leader then replace them, even if their index is lower.
+    follows_stored: bool,
+    /// The tables that were last sent to the drivers. `None` until the first ones are sent.
+    links: Option<LinkTable>,
+    ingress: Option<IngressTable>,
+    supply: Supply,
+    drains: DrainOrders,
+    /// The content and time of the last report.
+    reported: Vec<TaskSeen>,
+    reported_at: u64,
+    /// The time at which this node stops even if tasks are still running. Set once the node has been removed from the cluster.
+    leaving_by: Option<u64>,
+    /// The daemon was asked to stop, and must end its tasks first.
+    ending: bool,
+}
+
+impl Tasks {
+    pub(in crate::logic::replica) fn new(remembered: Option<Orders>, stored_orders_at: u64) -> Tasks {
+        let assigned = remembered.as_ref().map(digest);
+        Tasks { orders_are_old: true, assigned, remembered, stored_orders_at, ..Tasks::default() }
+    }
+
+    pub(in crate::logic::replica) fn supervisor(&self) -> &TaskSupervisor {
+        &self.supervisor
+    }
+
+    pub(in crate::logic::replica) fn handle_task(&mut self, number: TaskNumber, event: TaskEvent, now: u64, outbox: &mut Outbox) {
+        if matches!(&event, TaskEvent::Failed { why, .. } if why == LAPSED) {
+            outbox.log(Level::Warn, format!("task {} was {LAPSED}", number.0));
+        }
+        self.supervisor.handle(number, event, now);
+    }
+
+    pub(in crate::logic::replica) fn handle_demand(&mut self, demand: Demand) {
+        self.supervisor.set_demand(demand);
+    }
+
+    pub(in crate::logic::replica) fn handle_found(&mut self, orders: Vec<TaskOrder>, now: u64) {
+        self.supervisor.handle_found(orders, now);
+    }
+
+    /// Handles the removal of this node from the cluster: first its tasks end, then the daemon.
+    pub(in crate::logic::replica) fn handle_removed(&mut self, now: u64) {
+        self.leaving_by.get_or_insert(now + LEAVE_WITHIN_MS);
+    }
+
+    pub(in crate::logic::replica) fn is_removed(&self) -> bool {
+        self.leaving_by.is_some()
+    }
+
+    pub(in crate::logic::replica) fn postpone_stored_orders(&mut self, until: u64) {
+        self.stored_orders_at = self.stored_orders_at.max(until);
+    }
+
+    /// The highest log index that this node has applied, or has seen in its orders.
+    pub(in crate::logic::replica) fn newest_index(&self, applied: u64) -> u64 {
+        self.answered.as_ref().map_or(0, |orders| orders.index).max(applied)
+    }
+
+    /// Ends this node's tasks, because the daemon must stop together with them. Returns how long that may take, in milliseconds.
+    pub(in crate::logic::replica) fn end_all(&mut self) -> u64 {
+        self.ending = true;
+        LEAVE_WITHIN_MS
+    }
+
+    pub(in crate::logic::replica) fn are_ending(&self) -> bool {
+        self.ending && self.supervisor.has_found_tasks() && !self.supervisor.is_idle()
+    }
+
+    /// Handles the leader's orders: the tasks that this node must run.
+    pub(in crate::logic::replica) fn handle_orders(&mut self, mut orders: Orders) {
+        if let Some(tables) = orders.tables.filter(|tables| tables.are_left_out) {
+            // If this node has dropped them since its report, the next report asks for them.
+            let Some(known) = self.answered.as_ref().filter(|_| self.edition() == Some(tables.edition)) else { return };
+            (orders.links, orders.ingress) = (known.links.clone(), known.ingress.clone());
+        }
+        if self.follows_stored || self.answered.as_ref().is_none_or(|known| known.index <= orders.index) {
+            self.follows_stored = false;
+            self.answered = Some(orders);
+            self.orders_are_old = true;
+        }
+    }
+
+    /// See `Report::tables`.
+    pub(in crate::logic::replica) fn edition(&self) -> Option<u64> {
+        Some(self.answered.as_ref().filter(|_| !self.follows_stored)?.tables?.edition)
+    }
+
+    pub(in crate::logic::replica) fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// Waits for new orders, whatever their log index. Until then, no task starts or ends.
+    pub(in crate::logic::replica) fn forget_orders(&mut self) {
+        (self.answered, self.orders_are_old) = (None, true);
+    }
+
+    /// Called when the disk works again: the last orders may not have reached it.
+    pub(in crate::logic::replica) fn store_orders_again(&mut self) {
+        (self.assigned, self.orders_are_old) = (None, true);
+    }
+
+    /// Must be called when the state's tasks or services may have changed.
+    pub(in crate::logic::replica) fn orders_changed(&mut self) {
+        self.changes += 1;
+        self.orders_are_old = true;
+    }
+
+    /// Stops forwarding the public ports that a starting task needs, so that the task can use them.
+    fn free_ports_for(&mut self, call: &TaskCall, outbox: &mut Outbox) {
+        let (TaskCall::Start { order, .. }, Some(links)) = (call, &self.links) else { return };
+        let is_needed = |port: &PublishedPort| order.spec.ports.iter().any(|own| own.collides_with(&port.as_declared()));
+        if links.all_published().any(is_needed) {
+            let mut links = links.clone();
+            links.published.retain(|port| !is_needed(port));
+            links.published_too.retain(|port| !is_needed(port));
+            links.published_6.retain(|port| !is_needed(port) || order.spec.has_own_network());
+            self.set_links(links, outbox);
+        }
+    }
+
+    fn set_links(&mut self, links: LinkTable, outbox: &mut Outbox) {
+        if self.links.as_ref() != Some(&links) {
+            self.links = Some(links.clone());
+            outbox.push(Effect::Links(links));
+        }
+    }
+
+    fn set_drains(&mut self, orders: &Orders, config: &Config, outbox: &mut Outbox) {
+        let drains = orders.drains(&self.drains);
+        if drains != self.drains {
+            self.drains = drains.clone();
+            outbox.push(Effect::Drains { node: config.name.clone(), orders: drains });
+        }
+    }
+
+    fn set_ingress(&mut self, mut ingress: IngressTable, outbox: &mut Outbox) {
+        ingress.request_logs.clear();
+        if self.ingress.as_ref() != Some(&ingress) {
+            self.ingress = Some(ingress.clone());
+            outbox.push(Effect::Ingress(ingress));
+        }
+    }
+
+    /// Keeps public ports open while a task waits for its image. If a node runs no task of a service, it forwards the service's public port
+    /// to other nodes. The leader removes that port from the node's table as soon as it places a task on the node, but the task's image may
+    /// take minutes to arrive. To bridge that gap, a port that is already open keeps forwarding to the service's other tasks until the
+    /// local task starts (`free_ports_for`).
+    fn with_ports_of_awaited_images(&self, mut links: LinkTable) -> LinkTable {
+        for port in self.links.iter().flat_map(LinkTable::all_published) {
+            if self.supervisor.awaits_image(&port.target)
+                && !links.all_published().any(|other| other.as_declared().collides_with(&port.as_declared()))
+            {
+                links.publish(port.clone());
+            }
+        }
+        links
+    }
+
+    /// Uses the last stored orders if no manager has answered in time.
+    fn follow_stored_orders_if_alone(&mut self, now: u64, outbox: &mut Outbox) {
+        if self.answered.is_some() {
+            self.remembered = None;
+        } else if now >= self.stored_orders_at
+            && let Some(orders) = self.remembered.take()
+        {
+            outbox.log(Level::Warn, "no manager answers: this node runs its tasks according to the last orders that it stored".into());
+            (self.answered, self.follows_stored, self.orders_are_old) = (Some(orders), true, true);
+        }
+    }
+
+    /// Runs on the leader. Returns the command that records changes in the leader's own tasks, if the state does not reflect these changes
+    /// yet.
+    pub(in crate::logic::replica) fn own_news(&self, state: &State, config: &Config, leads_settled: bool) -> Option<Command> {
+        if !leads_settled || !self.supervisor.has_work() {
+            return None;
+        }
+        let tasks = state.news_of(config.node, &self.supervisor.seen());
+        (!tasks.is_empty()).then_some(Command::TaskSeen { node: config.node, tasks })
+    }
+
+    /// The state of this node's tasks, for a report.
+    pub(in crate::logic::replica) fn report(&mut self, now: u64) -> Vec<TaskSeen> {
+        self.reported = self.supervisor.seen();
+        self.reported_at = now;
+        self.reported.clone()
+    }
+
+    /// When the next report about a change in a task's state is due. Always `None` on the leader.
+    pub(in crate::logic::replica) fn news_due(&self, state: &State, config: &Config, seat: &OwnSeat) -> Option<u64> {
+        if !self.supervisor.has_found_tasks() || seat.consensus().is_some_and(|c| c.is_leader()) {
+            return None;
+        }
+        // A node without tasks may still have links, and serve visitors of public services.
+        let has_orders = || state.tasks.values().any(|t| t.node == config.node) || !state.links_of(config.node).is_empty();
+        let needs_orders = knows_own_tasks(state, config, seat) && self.answered.is_none() && has_orders();
+        if !needs_orders && !self.supervisor.has_work() {
+            return None;
+        }
+        let seen = self.supervisor.seen();
+        let unreported = seen != self.reported;
+        let unrecorded = knows_own_tasks(state, config, seat) && !state.news_of(config.node, &seen).is_empty();
+        match (unreported, unrecorded || needs_orders) {
+            (true, _) => Some(self.reported_at + NEWS_INTERVAL_MS),
+            (false, true) => Some(self.reported_at + disco_model::base::limits::REPORT_INTERVAL_MS),
+            (false, false) => None,
+        }
+    }
+
+    pub(in crate::logic::replica) fn deadline(&self) -> Option<u64> {
+        let leaving = self.leaving_by.into_iter();
+        let follows_stored = self.remembered.is_some().then_some(self.stored_orders_at);
+        self.supervisor.deadline().into_iter().chain(leaving).chain(follows_stored).min()
+    }
+
+    pub(in crate::logic::replica) fn take_lease(&mut self, asked: Now, now: Now) {
+        if now.wall <= asked.wall.saturating_add(ANSWERED_WITHIN_MS) {
+            self.supervisor.renew_lease(asked.mono);
+        }
+    }
+
+    /// Stores the orders if they have changed, and carries them out.
+    fn follow(&mut self, orders: Orders, outbox: &mut Outbox) {
+        let digest = digest(&orders);
+        if self.assigned != Some(digest) && !(self.assigned.is_none() && orders.tasks.is_empty()) {
+            self.assigned = Some(digest);
+            outbox.push(Effect::Assignment(orders.clone()));
+        }
+        self.supervisor.set_trusted(true);
+        self.supervisor.set_secrets(orders.secrets);
+        self.supervisor.set_next_images(orders.next_images);
+        self.supervisor.set_orders(orders.tasks);
+        self.set_links(self.with_ports_of_awaited_images(*orders.links), outbox);
+        self.set_ingress(*orders.ingress, outbox);
+    }
+
+    /// Passes the supervisor's calls on to the runtime. A node that was removed ends its tasks, and then stops.
+    fn poll(&mut self, now: u64, outbox: &mut Outbox) {
+        if let Some(by) = self.leaving_by {
+            self.set_links(LinkTable::default(), outbox);
+            self.set_ingress(IngressTable::default(), outbox);
+            self.run_nothing(now, outbox);
+            if !self.supervisor.has_found_tasks() || self.supervisor.is_idle() || now >= by {
+                outbox.stop(true, "this node was removed from the cluster".into());
+            }
+            return;
+        }
+        let calls = self.supervisor.poll(now);
+        calls.iter().for_each(|call| self.free_ports_for(call, outbox));
+        outbox.extend(calls.into_iter().map(Effect::Task));
+        let supply = self.supervisor.supply();
+        if supply != self.supply {
+            self.supply = supply.clone();
+            outbox.push(Effect::Supply(supply));
+        }
+    }
+
+    fn run_nothing(&mut self, now: u64, outbox: &mut Outbox) {
+        self.supervisor.set_orders([]);
+        self.supervisor.set_trusted(true);
+        outbox.extend(self.supervisor.poll(now).into_iter().map(Effect::Task));
+    }
+}
+
+impl Replica {
+    /// Copies this node's orders from the state, because the node is about to give up its copy of the state.
+    pub(in crate::logic::replica) fn keep_orders(&mut self) {
+        let known = self.tasks.answered.as_ref().map(|answered| answered.index);
+        if knows_own_tasks(&self.state, &self.config, &self.seat) && known.is_some_and(|index| index <= self.applied.index()) {
+            self.tasks.answered = Some(self.orders_for(self.config.node));
+        }
+        self.tasks.orders_are_old = true;
+    }
+
+    /// Gives the supervisor its orders, and passes the supervisor's calls on to the runtime.
+    pub(in crate::logic::replica) fn update_tasks(&mut self) {
+        if self.outbox.has_stopped() {
+            return;
+        }
+        if self.tasks.ending {
+            return self.tasks.run_nothing(self.now.mono, &mut self.outbox);
+        }
+        self.tasks.follow_stored_orders_if_alone(self.now.mono, &mut self.outbox);
+        if std::mem::take(&mut self.tasks.orders_are_old) {
+            self.refresh_orders();
+            self.tasks.images.refresh(&self.state, &self.seat, &mut self.outbox);
+        }
+        self.tasks.poll(self.now.mono, &mut self.outbox);
+        if !self.tasks.is_removed() && self.tasks.own_news(&self.state, &self.config, self.leads_settled()).is_some() {
+            self.plan_soon();
+        }
+    }
+
+    fn refresh_orders(&mut self) {
+        if self.leads_settled() && self.tasks.answered.is_none() {
+            self.tasks.answered = Some(Orders { index: self.applied.index(), ..Orders::default() });
+        }
+        let Some(answered) = &self.tasks.answered else {
+            // No leader has answered yet, so the orders may be outdated. The supervisor may watch running tasks, but must not start or end
+            // any task.
+            return self.tasks.supervisor.set_trusted(false);
+        };
+        let orders = if knows_own_tasks(&self.state, &self.config, &self.seat) && self.applied.index() >= answered.index {
+            self.orders_for(self.config.node)
+        } else {
+            answered.clone()
+        };
+        self.tasks.set_drains(&orders, &self.config, &mut self.outbox);
+        self.tasks.follow(orders, &mut self.outbox);
+    }
+}
+
+fn digest(orders: &Orders) -> u64 {
+    codec::fingerprint(&codec::encode(&(&orders.tasks, &orders.secrets, &orders.links, &orders.ingress)))
+}
+
+fn knows_own_tasks(state: &State, config: &Config, seat: &OwnSeat) -> bool {
+    seat.is_member() && state.nodes.contains_key(&config.node)
+}

@@ -1,0 +1,68 @@
+//! Grants leases to other nodes, and renews this node's own lease. A lease is a time-limited permission to run tasks whose volumes may be
+//! restored elsewhere if the node is lost (see `model::volumes::lease`).
+//!
+//! A leader grants a lease like a linearizable read: after the request has arrived, a majority must confirm that the leader still leads. So
+//! the term of any later leader begins after the request. A later leader waits for the full length of a lease before it restores a volume,
+//! so the lease has expired by then.
+//!
+//! A node that is marked as lost gets no lease, because the restore of its volumes may have begun. The log entry that marks the node as
+//! ready again also cancels that restore.
+
+use crate::logic::{
+    replica::{Replica, reads::Purpose},
+    state::State,
+};
+use disco_model::{
+    base::ids::{MemberId, NodeId, Now, Ticket},
+    cluster::node::NodeState,
+    volumes::lease::Lease,
+};
+
+impl Replica {
+    /// Answers a report, with a lease if the node needs one. `wall_ms` identifies the report.
+    pub(in crate::logic::replica) fn answer_report(
+        &mut self,
+        ticket: Ticket,
+        node: NodeId,
+        leave_seat: Option<MemberId>,
+        wall_ms: u64,
+        tables: Option<u64>,
+    ) {
+        let tasks = self.state.tasks.on(node);
+        let mut specs = tasks.filter_map(|task| self.state.services.get(&task.service)?.specs.get(&task.version));
+        if specs.any(|spec| Lease::of(spec).is_some())
+            && may_get_lease(node, &self.state)
+            && !self.pending.reads.confirms_lease_of(Some(node))
+        {
+            self.pending.reads.add(Purpose::Lease { ticket, node, leave_seat, wall_ms }, self.now.mono);
+        } else {
+            let answer = self.reported(node, leave_seat, None, tables);
+            self.outbox.reply(ticket, answer);
+        }
+    }
+
+    /// Called once a majority has confirmed that this node still leads. The confirmation was requested after the report arrived.
+    pub(in crate::logic::replica) fn grant_lease(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
+        let answer = self.reported(node, leave_seat, may_get_lease(node, &self.state).then_some(wall_ms), None);
+        self.outbox.reply(ticket, answer);
+    }
+
+    /// Other nodes get their lease in the answer to a report. The leader does not report to itself, so it asks the majority for a
+    /// confirmation directly.
+    pub(in crate::logic::replica) fn ask_for_own_lease(&mut self) {
+        let is_due = || self.tasks.supervisor().lease_due().is_some_and(|at| at <= self.now.mono);
+        if self.leads_settled() && is_due() && may_get_lease(self.config.node, &self.state) && !self.pending.reads.confirms_lease_of(None) {
+            self.pending.reads.add(Purpose::OwnLease(self.now), self.now.mono);
+        }
+    }
+
+    pub(in crate::logic::replica) fn grant_own_lease(&mut self, asked: Now) {
+        if may_get_lease(self.config.node, &self.state) {
+            self.tasks.take_lease(asked, self.now);
+        }
+    }
+}
+
+fn may_get_lease(node: NodeId, state: &State) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.state != NodeState::Lost)
+}

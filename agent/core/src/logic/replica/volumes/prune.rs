@@ -1,0 +1,42 @@
+//! Runs on the leader: orders the pruning of a repository, and records the result.
+
+use super::copies::secret_of_copies;
+use crate::logic::{plan::CallKey, replica::Replica, state::bounded};
+use disco_model::{
+    base::limits::EVENT_TEXT_BYTES_MAX,
+    command::Command,
+    io::Effect,
+    volumes::{
+        copies::{PruneError, PruneOrder},
+        volume::VolumeChange,
+    },
+};
+
+impl Replica {
+    pub(in crate::logic::replica) fn prune(&mut self, repository: u64) -> Option<()> {
+        let copies = self.state.repository(repository)?;
+        let (round, retention) = (copies.pruning?.round, self.state.retention(copies));
+        let (keeper, secret) = (self.keeper_access(repository)?, secret_of_copies(repository, &self.state, &self.config)?);
+        self.leading.as_mut()?.observed.begin(CallKey::Prune(repository), self.now.mono);
+        match keeper {
+            Ok(keeper) => self.outbox.push(Effect::Prune(Box::new(PruneOrder { repository, round, keeper, secret, retention }))),
+            Err(why) => self.handle_pruned(repository, round, Err(PruneError { why, is_damage: false })),
+        }
+        Some(())
+    }
+
+    pub(in crate::logic::replica) fn handle_pruned(&mut self, repository: u64, round: u64, outcome: Result<(), PruneError>) {
+        let Some(leading) = &mut self.leading else { return };
+        let outcome = outcome.map_err(|error| PruneError { why: bounded(&error.why, EVENT_TEXT_BYTES_MAX), ..error });
+        let failure = outcome.as_ref().err().filter(|error| !error.is_damage).map(|error| error.why.clone());
+        if !leading.observed.pruned(repository, failure, self.now.mono) {
+            return;
+        }
+        let change = match outcome {
+            Ok(()) => VolumeChange::Pruned { repository, round },
+            Err(PruneError { why, is_damage: true }) => VolumeChange::Damaged { repository, volume: None, why, is_filled: false },
+            Err(_) => return,
+        };
+        self.propose_soon(Command::Volume(change));
+    }
+}

@@ -1,0 +1,161 @@
+//! Remembers the last answers to each client, so that a repeated request is not applied twice.
+//!
+//! The state forgets a client only if there is little room for new clients, and only if the client's requests are too old to be repeated.
+//! The leader measures the age of requests with its own monotonic clock. If the list is full and no client can be forgotten, new clients
+//! must wait.
+
+use crate::logic::state::apply::Outcome;
+use disco_model::{
+    base::{
+        codec::fingerprint_of,
+        codes::Coded,
+        ids::{NodeId, RequestId},
+        limits::{ANSWERS_PER_CLIENT_MAX, CLIENTS_MAX, CLIENTS_MAX_BEFORE},
+    },
+    refusal::{CODES, Reason},
+};
+use minicbor::{Decode, Encode};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Clients {
+    #[n(0)]
+    clients: BTreeMap<u64, Client>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+struct Client {
+    /// Log index of the newest answer to this client.
+    #[n(0)]
+    used: u64,
+    /// Oldest first.
+    #[n(1)]
+    answers: Vec<Remembered>,
+    /// The highest sequence number whose answer is no longer remembered.
+    #[n(2)]
+    forgotten: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+struct Remembered {
+    #[n(0)]
+    sequence: u64,
+    #[n(1)]
+    index: u64,
+    #[n(2)]
+    outcome: Stored,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+enum Stored {
+    #[n(0)]
+    Done,
+    #[n(1)]
+    Existed(#[n(0)] bool),
+    #[n(2)]
+    Token(#[n(0)] String),
+    #[n(3)]
+    Refused(#[n(0)] String, #[n(1)] String),
+    #[n(4)]
+    Joined(#[n(0)] NodeId, #[n(1)] u64),
+    #[n(5)]
+    AdminIssued(#[n(0)] String, #[n(1)] u64),
+    /// A refusal without its sentence (kind 8).
+    #[n(6)]
+    Because(#[n(0)] Coded),
+}
+
+impl Clients {
+    /// The log index and outcome of a request that was already applied.
+    pub fn answer(&self, id: RequestId) -> Option<(u64, Outcome)> {
+        let client = self.clients.get(&id.client)?;
+        let remembered = client.answers.iter().find(|a| a.sequence == id.sequence)?;
+        let outcome = match &remembered.outcome {
+            Stored::Done => Outcome::Done,
+            Stored::Existed(existed) => Outcome::Existed(*existed),
+            Stored::Token(id) => Outcome::TokenCreated { id: id.clone() },
+            Stored::Joined(node, stamp_ms) => Outcome::Joined { node: *node, stamp_ms: *stamp_ms },
+            Stored::AdminIssued(name, stamp_ms) => Outcome::AdminIssued { name: name.clone(), stamp_ms: *stamp_ms },
+            Stored::Refused(code, why) => {
+                let code = CODES.iter().find(|c| *c == code).copied().unwrap_or("invalid");
+                Outcome::Refused { code, why: why.clone(), reason: None }
+            }
+            Stored::Because(coded) => Reason::read(coded).map_or_else(|| Outcome::refused("invalid", coded.code.clone()), Outcome::because),
+        };
+        Some((remembered.index, outcome))
+    }
+
+    /// Whether this request is so old that its answer may have been forgotten. Such a request must not be applied, because it may have
+    /// been applied before.
+    pub(in crate::logic::state) fn may_be_forgotten(&self, id: RequestId) -> bool {
+        self.clients.get(&id.client).is_some_and(|client| id.sequence <= client.forgotten)
+    }
+
+    /// A fingerprint for each client, without the sentences of refusals.
+    pub(super) fn fingerprints(&self) -> impl Iterator<Item = u64> {
+        self.clients.iter().map(|(id, Client { used, answers, forgotten })| {
+            answers.iter().fold(fingerprint_of(&(id, used, forgotten)), |before, answer| match &answer.outcome {
+                Stored::Refused(code, _) => fingerprint_of(&(before, answer.sequence, answer.index, code)),
+                _ => fingerprint_of(&(before, answer)),
+            })
+        })
+    }
+
+    pub fn len(&self) -> usize {
+        self.clients.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.clients.is_empty()
+    }
+
+    pub fn knows(&self, client: u64) -> bool {
+        self.clients.contains_key(&client)
+    }
+
+    /// Whether there is a client whose newest answer is at this log index or before.
+    pub(crate) fn has_settled(&self, up_to: u64) -> bool {
+        self.clients.values().any(|client| client.used <= up_to)
+    }
+
+    pub(in crate::logic::state) fn has_room_for(&self, client: u64) -> bool {
+        self.clients.len() < CLIENTS_MAX || self.knows(client)
+    }
+
+    /// Forgets all clients whose newest answer is at this log index or before.
+    pub(in crate::logic::state) fn forget(&mut self, up_to: u64) {
+        self.clients.retain(|_, client| client.used > up_to);
+    }
+
+    /// Stores the answer to a request. `by_number` selects the behaviour from before command kind 6: if the list is full, a new client
+    /// replaces the client that has been silent the longest.
+    pub(in crate::logic::state) fn remember(&mut self, id: RequestId, index: u64, outcome: &Outcome, by_number: bool, keeps_reasons: bool) {
+        let outcome = match outcome {
+            Outcome::Done => Stored::Done,
+            Outcome::Existed(existed) => Stored::Existed(*existed),
+            Outcome::TokenCreated { id } => Stored::Token(id.clone()),
+            Outcome::Joined { node, stamp_ms } => Stored::Joined(*node, *stamp_ms),
+            Outcome::AdminIssued { name, stamp_ms } => Stored::AdminIssued(name.clone(), *stamp_ms),
+            Outcome::Refused { reason: Some(reason), .. } if keeps_reasons => Stored::Because(reason.coded()),
+            Outcome::Refused { code, why, .. } => {
+                debug_assert!(CODES.contains(code), "`{code}` is missing in CODES, so a repeated request would get another answer");
+                Stored::Refused((*code).into(), why.clone())
+            }
+        };
+        if by_number && !self.knows(id.client) && self.clients.len() >= CLIENTS_MAX_BEFORE {
+            let oldest = self.clients.iter().min_by_key(|(_, c)| c.used).map(|(k, _)| *k);
+            if let Some(oldest) = oldest {
+                self.clients.remove(&oldest);
+            }
+        }
+        let client = self.clients.entry(id.client).or_default();
+        client.used = index;
+        // Most clients write only once, so reserve room for one answer.
+        client.answers.reserve_exact(1);
+        client.answers.push(Remembered { sequence: id.sequence, index, outcome });
+        if client.answers.len() > ANSWERS_PER_CLIENT_MAX {
+            let forgotten = client.answers.remove(0).sequence;
+            client.forgotten = client.forgotten.max(forgotten);
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! Commands that take several log entries (`Command::Piece`).
+//!
+//! A follower that receives one huge entry over a slow line hears nothing else of its leader meanwhile, and calls an election.
+
+use crate::logic::state::State;
+use disco_model::{base::codec, command::Command};
+
+/// Cuts a command into pieces of this size.
+pub(crate) fn into_pieces(command: &Command, size: usize) -> Vec<Command> {
+    let whole = codec::encode(command);
+    let piece =
+        |(at, bytes): (usize, &[u8])| Command::Piece { at: at as u64, bytes: bytes.into(), is_last: at + bytes.len() == whole.len() };
+    (0..).step_by(size).zip(whole.chunks(size)).map(piece).collect()
+}
+
+impl State {
+    /// The command that takes effect with this entry. `None`: further pieces follow.
+    pub(in crate::logic::state) fn join_pieces(&mut self, command: Command) -> Option<Command> {
+        let Command::Piece { at, bytes, is_last: false } = command else {
+            let whole = self.completed_by(&command);
+            self.pieces = None;
+            return Some(whole.unwrap_or(command));
+        };
+        let mut joined = self.pieces.take().filter(|_| at != 0).unwrap_or_else(|| Vec::new().into());
+        if joined.len() as u64 == at {
+            joined.extend(bytes);
+            self.pieces = Some(joined);
+        }
+        None
+    }
+
+    /// The command of which this is the last piece.
+    pub(crate) fn completed_by(&self, last: &Command) -> Option<Command> {
+        let Command::Piece { at, bytes, is_last: true } = last else { return None };
+        let before = self.pieces.as_ref().map_or(&[][..], |pieces| pieces);
+        codec::decode(&[before.get(..*at as usize)?, bytes].concat()).ok()
+    }
+}

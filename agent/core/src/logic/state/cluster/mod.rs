@@ -1,0 +1,15 @@
+//! The cluster itself: its nodes and managers, who may join and administer it, upgrades and recovery.
+
+pub(super) mod admins;
+pub(super) mod authority;
+pub(super) mod clients;
+pub(super) mod command_pieces;
+pub(super) mod fingerprint;
+pub(super) mod join;
+pub(super) mod leader_history;
+pub(super) mod node_description;
+pub(super) mod recovery;
+pub(super) mod restore;
+pub(super) mod shares;
+pub(super) mod stranded_nodes;
+pub(super) mod time;

@@ -1,0 +1,147 @@
+//! Builds on nodes (`disco_model::projects::builds`): which node builds, what its task gets, and whose turn it is.
+
+use crate::logic::state::{State, apply::Outcome, events::bounded, services::declarations::has_labels};
+use disco_model::{
+    base::{codec, limits::NAME_BYTES_MAX, units::size},
+    cluster::node::NodeRecord,
+    machines::node_image::is_volunteer,
+    projects::{
+        builds::{Architectures, BUILDER, BuildOptions, BuildOrder, PlannedBuilds, secret_path, service_name},
+        project::Project,
+        script::Declaration,
+        secret::is_secret_name,
+    },
+    refusal::Reason,
+    services::{
+        container::{ContainerSpec, Content, Image},
+        service::{Reserve, ServiceSpec},
+        service_record::ServiceRecord,
+        task::TaskRecord,
+    },
+};
+
+/// Nodes with this label build before all others.
+const LABEL: &str = "build";
+
+impl State {
+    fn pushed_image(&self, name: &str) -> Option<Image> {
+        Some(Image { name: name.into(), digest: Some(self.images.as_ref()?.get(name)?.digest) })
+    }
+
+    /// `declared` has full names. The caller adds the client's rights.
+    pub(crate) fn planned_builds(&self, project: &Project, declared: &Declaration, local_images: &[String]) -> PlannedBuilds {
+        let of_nodes = |fits: &dyn Fn(&NodeRecord) -> bool| -> Architectures {
+            self.nodes.values().filter(|node| !self.is_leaving(node) && fits(node)).filter_map(|node| node.architecture.clone()).collect()
+        };
+        let wanted = |name: &String| {
+            let full = project.image_name(name);
+            let uses = |spec: &&ServiceSpec| spec.container.as_ref().is_some_and(|container| container.image.name == full);
+            let of_service = |spec: &ServiceSpec| {
+                // A node that is away holds up a build only if the service has no other node, or its data there.
+                let has_data = |node: &NodeRecord| spec.data().filter_map(|name| self.volume(name)).any(|volume| volume.node == node.id);
+                let ready = of_nodes(&|node| has_labels(node, spec) && (self.takes_tasks(node) || has_data(node)));
+                if ready.is_empty() { of_nodes(&|node| has_labels(node, spec)) } else { ready }
+            };
+            (name.clone(), declared.services.values().filter(uses).flat_map(of_service).collect())
+        };
+        PlannedBuilds {
+            options: if project.is_first() { &declared.builds } else { &self.script.builds }.as_deref().cloned(),
+            wanted: local_images.iter().map(wanted).collect(),
+            of_nodes: of_nodes(&|_| true),
+            of_builder: self.pushed_image(BUILDER).and_then(|image| self.architectures_of(&image).cloned()).unwrap_or_default(),
+            runs_builder: declared
+                .services
+                .values()
+                .filter_map(|spec| spec.container.as_ref())
+                .any(|container| container.image.name == BUILDER),
+            ..PlannedBuilds::default()
+        }
+    }
+
+    pub(in crate::logic::state) fn build_start(&mut self, index: u64, order: &BuildOrder) -> Outcome {
+        let max = self.capacity().services;
+        if self.services.len() >= max {
+            return Outcome::because(Reason::TooManyServices { max });
+        }
+        let spec = match self.build_spec(order) {
+            Ok(spec) => spec,
+            Err(why) => return Outcome::refused("invalid", why),
+        };
+        if let Err(refused) = self.open_project(&order.project) {
+            return refused;
+        }
+        self.set_spec(service_name(&order.project, index), spec);
+        Outcome::Done
+    }
+
+    fn build_spec(&self, order: &BuildOrder) -> Result<ServiceSpec, String> {
+        let options = order.options.as_ref().or(self.script.builds.as_deref()).cloned().unwrap_or_default();
+        // The cluster's own secrets have such names.
+        if let Some(name) = order.secrets.iter().find(|name| !is_secret_name(name)) {
+            return Err(format!("no secret can have the name `{}`", bounded(name, NAME_BYTES_MAX)));
+        }
+        let (node, builder) = (self.build_node(order, &options)?, bounded(&options.image, NAME_BYTES_MAX));
+        let image = self.pushed_image(&options.image);
+        let image = image.ok_or_else(|| format!("the cluster lacks the builder image: `disco image push {builder}` sends it"))?;
+        let memory = options.memory.unwrap_or(node.memory / 2);
+        let limits = [("MEMORY", memory), ("CACHE", options.cache_bytes), ("SECONDS", options.deadline_ms.div_ceil(1000))];
+        let container = ContainerSpec {
+            entrypoint: Some(Vec::new()),
+            // The second lets `disco-build` see the memory of steps that run as other users.
+            capabilities_added: vec!["SYS_ADMIN".into(), "SYS_PTRACE".into()],
+            tmpfs: vec!["/run".into()],
+            files: order.secrets.iter().enumerate().map(|(number, name)| (secret_path(number), Content::Secret(name.clone()))).collect(),
+            ..ContainerSpec::new(image)
+        };
+        let spec = ServiceSpec {
+            command: vec!["disco-build".into()],
+            env: limits.into_iter().map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string())).collect(),
+            memory: Some(memory),
+            // A node whose memory is all reserved can still build. If memory does run out, the build is what ends.
+            reserve: Some(Reserve::default()),
+            container: Some(container.into()),
+            builds_on: Some(node.id),
+            ..ServiceSpec::default()
+        };
+        if !self.suits(node, &spec) {
+            return Err(format!("the builder image {builder} is not for {}", order.architecture));
+        }
+        let name = order.project.full_name("build");
+        self.check_service(&order.project, &name, &spec)?;
+        self.missing_secret(&name, &spec).map_or_else(|| Ok(spec.for_single_task()), Err)
+    }
+
+    /// A project always gets the same node, because its cache is there.
+    fn build_node(&self, order: &BuildOrder, options: &BuildOptions) -> Result<&NodeRecord, String> {
+        let fits = |node: &&NodeRecord| {
+            // The image of a build runs on the other nodes, too.
+            self.takes_tasks(node)
+                && !is_volunteer(node)
+                && node.architecture.as_ref() == Some(&order.architecture)
+                && options.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
+                && options.memory <= Some(node.memory)
+        };
+        let rank = |node: &&NodeRecord| {
+            let lot = codec::fingerprint(format!("{}{}", order.project, node.id).as_bytes());
+            // Machines of one type differ a little in their memory.
+            (node.labels.contains_key(LABEL), node.member.is_none(), node.memory >> 30, lot)
+        };
+        self.nodes.values().filter(fits).max_by_key(rank).ok_or_else(|| {
+            let labels = options.labels.iter().map(|(key, value)| format!(", the label {key}={value}"));
+            let needs: String = labels.chain(options.memory.map(|memory| format!(", {} of memory", size(memory)))).collect();
+            let architecture = bounded(&order.architecture, NAME_BYTES_MAX);
+            let but = if self.nodes.values().any(is_volunteer) { " (volunteers do not build)" } else { "" };
+            format!("no ready node has the processor {architecture}{needs}{but}; bring one back, or change cluster.builds() or `place` of the service")
+        })
+    }
+
+    /// Why a build has no task yet: its node makes one after the other, the oldest first.
+    pub(crate) fn waits_for_build(&self, service: &ServiceRecord) -> Option<String> {
+        let node = self.nodes.get(&service.spec().builds_on?).filter(|_| self.tasks_of(&service.name).next().is_none())?;
+        let index = |service: &ServiceRecord| service.name.rsplit('~').next()?.parse::<u64>().ok();
+        let is_ahead = |other: &ServiceRecord| other.spec().builds_on == Some(node.id) && index(other) < index(service);
+        let builds = |task: &TaskRecord| !task.seen.state.ended() && self.spec_of(task).is_some_and(|spec| spec.builds_on == Some(node.id));
+        (self.services.values().any(is_ahead) || self.tasks.values().any(builds))
+            .then(|| format!("it waits for another build on {}", node.name))
+    }
+}

@@ -1,0 +1,128 @@
+//! The secrets that come with a version, from its Compose files. They take effect with its declaration, and belong to their stack.
+//!
+//! A stack that is gone keeps its secrets as long as one of its volumes has data: a database opens only with the password that made it.
+
+use super::secrets::{SecretRecord, SetBy};
+use crate::logic::state::State;
+use disco_model::projects::{
+    project::Project,
+    script::ModuleSet,
+    secret::SecretName,
+    version::{SealedSecrets, StackSecret},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a version does to the secrets of its project.
+#[derive(Default)]
+pub(crate) struct SecretChanges {
+    /// The secrets that get another value or another owner.
+    pub set: SealedSecrets,
+    /// Those that a rollback leaves as they are, because no stack has set them.
+    pub kept: Vec<String>,
+    /// The stacks that have secrets in the version.
+    stacks: BTreeSet<String>,
+}
+
+impl State {
+    /// `is_return`: a rollback has chosen the version.
+    pub(crate) fn secret_changes(&self, project: &Project, set: &ModuleSet, is_return: bool) -> SecretChanges {
+        let mut changes = SecretChanges::default();
+        let of_untouched = set.untouched.iter().flat_map(|untouched| &untouched.secrets);
+        let of_untouched = of_untouched.filter(|(name, _)| set.secrets.as_ref().is_none_or(|own| !own.contains_key(*name)));
+        for (name, secret) in set.secrets.iter().flatten().chain(of_untouched) {
+            changes.stacks.insert(secret.stack.clone());
+            match self.secret(project, name) {
+                Some(known) if is_return && known.stack().is_none() => {
+                    changes.kept.extend((known.sealed != **secret.value).then(|| name.clone()))
+                }
+                Some(known) if known.sealed == **secret.value && known.stack() == Some(&secret.stack) => {}
+                _ => drop(changes.set.insert(name.clone(), secret.clone())),
+            }
+        }
+        changes
+    }
+
+    pub(super) fn check_secrets_fit(&self, project: &Project, changes: &SecretChanges) -> Result<(), String> {
+        if changes.set.is_empty() {
+            return Ok(());
+        }
+        let others = self.secrets.iter().flatten().filter(|(key, _)| key.project != *project || !changes.set.contains_key(&key.name));
+        let sizes = others.map(|(_, record)| record.sealed.len()).chain(changes.set.values().map(|secret| secret.value.len()));
+        self.check_secret_bytes(sizes.sum())
+    }
+
+    /// Call it after the declaration's services are set, so that a service which changes anyway is not replaced twice.
+    pub(super) fn set_stack_secrets(&mut self, project: &Project, changes: SecretChanges) {
+        let mut changed = BTreeSet::new();
+        for (name, StackSecret { stack, value }) in changes.set {
+            let record =
+                SecretRecord { sealed: value.into(), changed_ms: self.stamp_ms, set_by: Some(SetBy::Stack(stack)), previous: None };
+            if self.store_secret(SecretName::new(project.clone(), &name), record) {
+                changed.insert(name);
+            }
+        }
+        self.replace_users_of_secrets(project, &changed);
+        let mut volumes = self.script_mut(project).and_then(|script| script.stack_volumes.take()).unwrap_or_default();
+        for stack in changes.stacks {
+            // The services of `shop-api` count for `shop` too, which only keeps its secrets longer.
+            let prefix = project.full_name(&format!("{stack}-"));
+            let services = self.services.range(prefix.clone()..).take_while(|(name, _)| name.starts_with(&prefix));
+            let known = volumes.entry(stack).or_default();
+            known.retain(|volume| self.has_data(volume));
+            known.extend(services.flat_map(|(_, service)| service.spec().data()).map(str::to_owned));
+        }
+        if let Some(script) = self.script_mut(project) {
+            script.stack_volumes = Some(volumes).filter(|all| !all.is_empty());
+        }
+    }
+
+    /// Removes the secrets that their stack no longer sets, once no service can start with them.
+    pub(in crate::logic::state) fn drop_left_secrets(&mut self) {
+        let has_stacks = |project: &&Project| self.script_of(project).is_some_and(|script| script.stack_volumes.is_some());
+        for project in self.projects().filter(has_stacks).cloned().collect::<Vec<_>>() {
+            let left = self.left_secrets(&project);
+            if left.is_empty() {
+                continue;
+            }
+            let Some(secrets) = &mut self.secrets else { return };
+            secrets.retain(|key, _| key.project != project || !left.contains(&key.name));
+            self.secrets.take_if(|secrets| secrets.is_empty());
+            let stacks: BTreeSet<String> = self.secrets_of(&project).filter_map(|(_, record)| record.stack().cloned()).collect();
+            let Some(script) = self.script_mut(&project) else { continue };
+            script.stack_volumes.iter_mut().for_each(|all| all.retain(|stack, _| stacks.contains(stack)));
+            script.stack_volumes.take_if(|all| all.is_empty());
+        }
+    }
+
+    fn left_secrets(&self, project: &Project) -> BTreeSet<String> {
+        let Some(script) = self.script_of(project) else { return BTreeSet::new() };
+        let Some(wanted) = script.in_force().and_then(|set| set.secrets.as_ref()) else { return BTreeSet::new() };
+        let own = self.secrets_of(project).filter(|(name, _)| !wanted.contains_key(*name));
+        let mut left: BTreeMap<&str, &SecretRecord> = own.filter(|(_, record)| record.stack().is_some()).collect();
+        if left.is_empty() {
+            return BTreeSet::new();
+        }
+        let present: BTreeSet<&String> = wanted.values().map(|secret| &secret.stack).collect();
+        left.retain(|_, record| {
+            record.stack().is_some_and(|stack| present.contains(stack)) || self.volumes_keeping(project, record).next().is_none()
+        });
+        // A service that goes back to its earlier version needs the secrets of that version.
+        let specs = self.services.values().filter(|service| project.owns(&service.name)).flat_map(|service| service.specs.values());
+        let bucket = script.backups.iter().flat_map(|backups| &backups.bucket).map(|bucket| bucket.key.as_str());
+        for name in specs.flat_map(|spec| spec.secrets().chain(spec.secrets_for_visitors())).chain(bucket) {
+            left.remove(name);
+        }
+        left.into_keys().map(str::to_owned).collect()
+    }
+
+    /// The volumes for which a secret stays that no version in force sets.
+    pub(crate) fn volumes_keeping<'a>(&'a self, project: &Project, secret: &SecretRecord) -> impl Iterator<Item = &'a String> {
+        let volumes = secret.stack().and_then(|stack| self.script_of(project)?.stack_volumes.as_ref()?.get(stack));
+        volumes.into_iter().flatten().filter(|volume| self.has_data(volume))
+    }
+
+    /// Whether the volume exists, or can still be taken back.
+    fn has_data(&self, volume: &str) -> bool {
+        self.volume(volume).is_some() || self.given_up_volumes().any(|old| old.name == volume && !old.is_over)
+    }
+}

@@ -1,0 +1,12 @@
+//! Projects: what a folder applies, with its versions, scripts, keys, secrets, builds and deploys.
+
+pub(super) mod builds;
+pub(super) mod compose_secrets;
+pub(super) mod deploys;
+pub(super) mod kv;
+pub(super) mod permissions;
+pub(super) mod records;
+pub(super) mod scopes;
+pub(super) mod script;
+pub(super) mod secrets;
+pub(super) mod versions;

@@ -1,0 +1,43 @@
+//! Which processors the nodes have, and which of them can run a pushed image.
+
+use crate::logic::{
+    kinds,
+    state::{State, apply::Outcome},
+};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::node::NodeRecord,
+    command::Command,
+    projects::builds::Architectures,
+    services::{
+        container::Image,
+        image::full_name,
+        service::{ServiceSpec, is_name},
+    },
+};
+
+impl State {
+    /// The command to propose if a node reports another architecture than its record has.
+    pub(crate) fn architecture_change(&self, node: NodeId, reported: &str) -> Option<Command> {
+        let is_new = self.nodes.get(&node)?.architecture.as_deref() != Some(reported);
+        (is_new && is_name(reported) && self.allows(kinds::BUILDS))
+            .then(|| Command::NodeArchitecture { node, architecture: reported.into() })
+    }
+
+    pub(in crate::logic::state) fn node_architecture(&mut self, id: NodeId, architecture: String) -> Outcome {
+        let Some(node) = self.nodes.get_mut(&id) else { return Outcome::refused("not_found", format!("no node {id}")) };
+        node.architecture = Some(architecture);
+        Outcome::Done
+    }
+
+    /// `None`: the image runs anywhere, or the state does not know it.
+    pub(crate) fn architectures_of(&self, image: &Image) -> Option<&Architectures> {
+        self.images.as_ref()?.get(&full_name(&image.name))?.architectures.as_ref()?.get(&image.digest?)
+    }
+
+    /// Whether the node has the labels and the processor for a task. In doubt it has the processor: the task will say what is wrong.
+    pub(crate) fn suits(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
+        let offered = spec.container.as_ref().and_then(|container| self.architectures_of(&container.image));
+        self.is_eligible(node, spec) && offered.zip(node.architecture.as_ref()).is_none_or(|(offered, own)| offered.contains(own))
+    }
+}

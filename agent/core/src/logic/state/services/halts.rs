@@ -1,0 +1,94 @@
+//! `disco stop` and `disco start`. The tasks of a stopped service are held on their nodes, so they keep their files and addresses.
+
+use super::declarations::no_service;
+use crate::logic::state::{State, apply::Outcome};
+use disco_model::{
+    projects::project::Project,
+    services::{
+        halt::Halt,
+        service::single_of,
+        service_record::{Rollout, ServiceRecord},
+        task::{Hold, TaskRecord, TaskState},
+    },
+};
+
+impl State {
+    /// Changes all of these services, or none.
+    pub(in crate::logic::state) fn with_services(
+        &mut self,
+        project: &Project,
+        names: &[String],
+        change: fn(&mut State, &[String]),
+    ) -> Outcome {
+        let is_known = |name: &String| project.owns(name) && self.services.contains_key(name) && single_of(name).is_none();
+        if let Some(name) = names.iter().find(|name| !is_known(name)) {
+            return no_service(name);
+        }
+        change(self, names);
+        self.advance_halts();
+        Outcome::Done
+    }
+
+    pub(in crate::logic::state) fn stop_services(&mut self, names: &[String]) {
+        for name in names {
+            let Some(service) = self.services.get_mut(name) else { continue };
+            service.halt = match service.halt {
+                None => Some(Halt::Stopping),
+                Some(Halt::Starting) => Some(Halt::Stopped),
+                Some(Halt::Stopping | Halt::Stopped) => continue,
+            };
+            self.event("service.updated", name, "stopped");
+        }
+    }
+
+    /// Also starts the stopped services that these need, within their project.
+    pub(in crate::logic::state) fn start_services(&mut self, names: &[String]) {
+        let mut open = names.to_vec();
+        while let Some(name) = open.pop() {
+            let Some(service) = self.services.get_mut(&name) else { continue };
+            service.halt = match service.halt {
+                Some(Halt::Stopping) => None,
+                Some(Halt::Stopped) => Some(Halt::Starting),
+                None | Some(Halt::Starting) => continue,
+            };
+            open.extend(service.spec().awaited().filter(|other| Project::of(&name).owns(other)).map(str::to_owned));
+            self.event("service.updated", &name, "started");
+        }
+    }
+
+    /// Stops and starts the services whose turn has come.
+    pub(super) fn advance_halts(&mut self) {
+        let halted: Vec<String> =
+            self.services.values().filter(|service| service.halt.is_some()).map(|service| service.name.clone()).collect();
+        let runs = |task: &TaskRecord| self.is_alive(task) && task.seen.pid != 0;
+        let is_needed = |name| self.dependents(name, &halted).into_iter().any(|other| self.tasks_of(other).any(runs));
+        let mut due = Vec::new();
+        for name in &halted {
+            match self.services[name].halt {
+                Some(Halt::Stopping) if !is_needed(name) => due.push((name, Some(Halt::Stopped))),
+                Some(Halt::Starting) if self.waits_to_start(&self.services[name]).is_none() => due.push((name, None)),
+                _ => {}
+            }
+        }
+        for (name, halt) in due {
+            self.services.get_mut(name).into_iter().for_each(|service| service.halt = halt);
+        }
+    }
+
+    /// Why a service that was started is still stopped.
+    pub(crate) fn waits_to_start(&self, service: &ServiceRecord) -> Option<String> {
+        service.halt.filter(|halt| *halt == Halt::Starting)?;
+        // A held task has started once, which is enough for an update.
+        let is_held = |name: &&str| {
+            service.roll == Rollout::Done && self.tasks_of(name).any(|task| task.seen.state == TaskState::Held && self.is_alive(task))
+        };
+        self.unreached(service).or_else(|| service.spec().awaited().find(is_held).map(|name| format!("it waits for {name} to start")))
+    }
+
+    pub(super) fn hold_of(&self, task: &TaskRecord) -> Option<Hold> {
+        match self.services.get(&task.service).and_then(|service| service.halt) {
+            Some(Halt::Stopped | Halt::Starting) => Some(Hold::Stop),
+            Some(Halt::Stopping) | None => self.hold(),
+        }
+    }
+}

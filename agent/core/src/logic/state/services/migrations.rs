@@ -1,0 +1,93 @@
+//! `update.before` (`disco_model::services::migration`): which versions need a migration, and when it may begin.
+
+use crate::logic::state::{State, apply::Outcome};
+use disco_model::{
+    base::{codec::fingerprint_of, limits::VERSIONS_KEPT},
+    services::{
+        migration::{Migration, migrated_by, migration_name},
+        service::ServiceSpec,
+        service_record::{Rollout, ServiceRecord},
+        task::{Exit, TaskSeen, TaskState},
+    },
+};
+
+/// Call it before the newest spec of the service is replaced.
+pub(super) fn note_unmigrated(service: &mut ServiceRecord) {
+    if service.migration.is_some() {
+        let spec = fingerprint_of(service.spec());
+        let all = service.unmigrated.get_or_insert_default();
+        all.retain(|known| *known != spec);
+        all.insert(0, spec);
+        all.truncate(VERSIONS_KEPT);
+    }
+}
+
+impl State {
+    /// Whether a change to this spec asks for a new migration, unless it is a rollback.
+    pub(crate) fn needs_migration(&self, name: &str, spec: &ServiceSpec) -> bool {
+        spec.before.is_some() && self.services.get(name).is_none_or(|service| !service.spec().migrates_like(spec))
+    }
+
+    /// `ServiceRecord::migration` for the next version. A restart or another number of copies adds no migration, and drops none.
+    pub(super) fn next_migration(&self, name: &str, spec: &ServiceSpec) -> Option<Migration> {
+        if self.needs_migration(name, spec) {
+            return Some(Migration::Due);
+        }
+        self.services.get(name)?.migration.filter(|_| spec.before.is_some())
+    }
+
+    /// Like `set_spec`, for a rollback. It runs no migration, so it stops at a version that still lacks its own.
+    pub(in crate::logic::state) fn return_to_spec(&mut self, name: String, spec: ServiceSpec) {
+        let would_migrate = self.needs_migration(&name, &spec);
+        self.set_spec(name.clone(), spec);
+        let Some(service) = self.services.get_mut(&name).filter(|service| service.migration.is_some()) else { return };
+        let (version, spec) = (service.version, service.spec());
+        let has_run = service.last_completed.and_then(|last| service.specs.get(&last)).is_some_and(|last| last.migrates_like(spec));
+        let is_unmigrated = service.unmigrated.as_ref().is_some_and(|all| all.contains(&fingerprint_of(spec)));
+        if has_run || (would_migrate && !is_unmigrated) {
+            service.migration = None;
+        } else if service.migration == Some(Migration::Due) && service.roll == Rollout::InProgress {
+            let why = "its `update.before` has not succeeded, and a rollback does not run it; `disco history` lists other versions";
+            self.record_rollout(&name, version, Rollout::Stopped(why.into()));
+        }
+    }
+
+    /// A task of the last migration may still be at work until it is forgotten, even on a lost node.
+    pub(crate) fn may_migrate(&self, service: &ServiceRecord) -> bool {
+        let is_free = |job: String| !self.services.contains_key(&job) && self.tasks_of(&job).next().is_none();
+        service.migration == Some(Migration::Due)
+            && service.roll == Rollout::InProgress
+            && !self.waits_for_copies_or_others(service)
+            && is_free(migration_name(&service.name))
+    }
+
+    /// Adds the job, unless the service has changed meanwhile so that it must not begin.
+    pub(in crate::logic::state) fn begin_migration(&mut self, name: &str) -> Outcome {
+        let due = self.services.get(name).filter(|service| self.may_migrate(service));
+        if let Some(spec) = due.and_then(|service| service.spec().for_migration()) {
+            self.set_spec(migration_name(name), spec);
+            self.services.entry(migration_name(name)).and_modify(|job| (job.replicas_by_hand, job.migration) = (Some(1), None));
+            self.services.entry(name.to_owned()).and_modify(|service| service.migration = Some(Migration::Running));
+        }
+        Outcome::Done
+    }
+
+    /// Lets the update go on if this report about a wanted task is the good end of its migration.
+    pub(super) fn note_migration(&mut self, job: &str, seen: &TaskSeen) {
+        let has_succeeded = seen.state == TaskState::Exited && seen.exit == Some(Exit::Code(0));
+        if let Some(service) = migrated_by(job).and_then(|name| self.services.get_mut(name))
+            && service.migration == Some(Migration::Running)
+            && has_succeeded
+        {
+            (service.migration, service.unmigrated) = (None, None);
+        }
+    }
+
+    /// Called when the update of this service has stopped.
+    pub(super) fn give_up_migration(&mut self, name: &str) {
+        let task = self.tasks_of(&migration_name(name)).next().map(|task| task.number);
+        if let Some(service) = self.services.get_mut(name).filter(|service| service.migration == Some(Migration::Running)) {
+            (service.migration, service.failed_migration) = (Some(Migration::Due), task);
+        }
+    }
+}

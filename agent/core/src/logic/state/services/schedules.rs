@@ -1,0 +1,97 @@
+//! For each service with a schedule, records when the next run is due, and how the newest runs ended.
+//!
+//! The state stores the time of the next run. So if one or more scheduled times pass while there is no leader, exactly one run starts once
+//! there is a leader again. The leader computes the time of each run and writes it to the log. Members must not compute these times
+//! themselves, because two releases may interpret a schedule differently.
+
+use super::declarations::no_service;
+use crate::logic::state::{SetBack, State, apply::Outcome};
+use disco_model::{
+    base::{ids::NodeId, units::utc},
+    cluster::node::NodeState,
+    services::{
+        schedule::Runs,
+        task::{TaskNumber, TaskSeen, TaskState},
+    },
+};
+
+impl State {
+    /// Handles the run that is due at `due_ms`: starts it on `node`, or skips it if `node` is `None`. Refuses the command unless `due_ms`
+    /// is the stored time of the next run, so that no run starts twice.
+    pub(in crate::logic::state) fn service_due(&mut self, name: &str, due_ms: Option<u64>, next_ms: u64, node: Option<NodeId>) -> Outcome {
+        let Some(service) = self.services.get(name) else { return no_service(name) };
+        let known = service.runs.as_ref().and_then(|runs| runs.next_ms);
+        if service.spec().schedule.is_none() || known != due_ms {
+            return Outcome::refused("stale", format!("service `{name}` runs at another time now"));
+        }
+        let version = service.version;
+        let begun = match (due_ms, node) {
+            (Some(due_ms), Some(node)) => match self.task_place(name.to_owned(), version, node) {
+                Outcome::Done => Some((TaskNumber(self.last_task), due_ms)),
+                refused => return refused,
+            },
+            _ => None,
+        };
+        let Some(service) = self.services.get_mut(name) else { return no_service(name) };
+        let runs = service.runs.get_or_insert_default();
+        runs.next_ms = Some(next_ms);
+        match (begun, due_ms) {
+            (Some((task, due_ms)), _) => runs.begin(task, due_ms),
+            (None, Some(due_ms)) if runs.going() > 0 => {
+                let text = format!("the run of {} is left out, because the one before has not ended", utc(due_ms));
+                self.event("service.updated", name, &text);
+            }
+            (None, _) => {}
+        }
+        Outcome::Done
+    }
+
+    /// Makes a run due at once, because a user asked for it.
+    pub(super) fn run_now(&mut self, name: &str) -> Outcome {
+        let now = self.stamp_ms;
+        let Some(service) = self.services.get_mut(name) else { return no_service(name) };
+        let overlaps = service.spec().schedule.as_ref().is_some_and(|schedule| schedule.overlap);
+        let runs = service.runs.get_or_insert_default();
+        if runs.going() > 0 && !overlaps {
+            return Outcome::refused("invalid", format!("service `{name}` runs already"));
+        }
+        runs.next_ms = Some(now);
+        self.event("service.updated", name, "a run begins now, because a person asked for it");
+        Outcome::Done
+    }
+
+    /// If the task belongs to a scheduled run and has ended, records the result of that run.
+    pub(super) fn run_ended(&mut self, service: &str, seen: &TaskSeen) {
+        match seen.state {
+            TaskState::Exited => self.end_run(service, seen.number, None),
+            TaskState::Failed => self.end_run(service, seen.number, Some(&seen.error)),
+            _ => {}
+        }
+    }
+
+    /// If the task belongs to a scheduled run that has not ended, records that run as failed.
+    pub(in crate::logic::state) fn give_up_run(&mut self, service: &str, task: TaskNumber, node: NodeId) {
+        let why = match self.nodes.get(&node) {
+            None => "its node was removed".to_owned(),
+            Some(node) if node.state == NodeState::Lost => format!("node {} was lost", node.name),
+            Some(_) => "it was stopped".to_owned(),
+        };
+        self.end_run(service, task, Some(&why));
+    }
+
+    fn end_run(&mut self, service: &str, task: TaskNumber, failure: Option<&str>) {
+        let at_ms = self.stamp_ms;
+        if let Some(runs) = self.services.get_mut(service).and_then(|service| service.runs.as_mut()) {
+            runs.end(task, at_ms, failure);
+        }
+    }
+}
+
+impl SetBack {
+    /// Clears the time of the next run, so that the leader computes it again. The stored time came from a wrong clock and may be far in the
+    /// future. Keeping it would skip all runs until then.
+    pub(in crate::logic::state) fn correct_runs(self, runs: &mut Runs) {
+        runs.next_ms = None;
+        runs.newest.iter_mut().filter_map(|run| run.ended.as_mut()).for_each(|end| self.correct(&mut end.at_ms));
+    }
+}

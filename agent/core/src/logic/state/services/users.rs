@@ -1,0 +1,64 @@
+//! Assigns the Unix user ids (numbers) that services run as, on nodes that can start programs as other users.
+//!
+//! All nodes use the same number for a service, so that the service's files keep their owner when they are moved to another machine. A
+//! removed service keeps its number for a while, so that the service still owns its files if it is declared again.
+
+use crate::logic::{kinds, state::State};
+use disco_model::services::service::{USER_NUMBERS, single_of};
+use minicbor::{Decode, Encode};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ServiceUsers {
+    #[n(0)]
+    numbers: BTreeMap<String, u32>,
+    /// The number that was assigned last.
+    #[n(1)]
+    last: u32,
+}
+
+impl State {
+    /// The number of the user that tasks of this service run as; `None` until kind 7 is allowed.
+    pub fn user_of(&self, service: &str) -> Option<u32> {
+        self.users.as_ref()?.numbers.get(single_of(service).unwrap_or(service)).copied()
+    }
+
+    /// Gives a number to each service that has none.
+    pub(in crate::logic::state) fn number_users(&mut self) {
+        if !self.allows(kinds::SERVICE_USERS) {
+            return;
+        }
+        let kept = self.capacity().service_users;
+        let users = self.users.get_or_insert_default();
+        for name in self.services.keys().filter(|name| single_of(name).is_none()) {
+            if !users.numbers.contains_key(name) {
+                users.forget_one(kept, |name| self.services.contains_key(name));
+                users.last = users.next();
+                users.numbers.insert(name.clone(), users.last);
+            }
+        }
+    }
+}
+
+impl ServiceUsers {
+    /// The next number that is free. There are many more numbers than services, so a number is used again only after a long time.
+    fn next(&self) -> u32 {
+        let following = |number: u32| if USER_NUMBERS.contains(&(number + 1)) { number + 1 } else { *USER_NUMBERS.start() };
+        let mut number = following(self.last);
+        while self.numbers.values().any(|taken| *taken == number) {
+            number = following(number);
+        }
+        number
+    }
+
+    /// If too many services are remembered, forgets one: the removed service with the lowest number.
+    fn forget_one(&mut self, kept: usize, exists: impl Fn(&str) -> bool) {
+        if self.numbers.len() < kept {
+            return;
+        }
+        let removed = self.numbers.iter().filter(|(name, _)| !exists(name)).min_by_key(|(_, number)| **number);
+        if let Some(name) = removed.map(|(name, _)| name.clone()) {
+            self.numbers.remove(&name);
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! Copies of volumes: where they are stored, and which copies are due.
+//!
+//! A repository holds the copies of one volume, and refers to that volume by its number. The repository's *keeper*, which stores it, is
+//! another node or a bucket. `copy_history.rs` and `retention.rs` say how long its copies stay, and `copy_restore.rs` how a volume is restored from it.
+
+use super::retention::ask_for_pruning;
+use crate::logic::{
+    kinds,
+    state::{State, apply::Outcome, events::bounded},
+};
+use disco_model::{
+    base::{
+        codec::fingerprint,
+        ids::NodeId,
+        limits::{COPIES_READ_WITHIN_MS, EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
+    },
+    cluster::node::NodeRecord,
+    machines::node_image::is_volunteer,
+    refusal::Reason,
+    volumes::{
+        backup_options::Backups,
+        copies::{CopyRecord, EarlierCopy, Keeper, Repository},
+        volume::VolumeRecord,
+    },
+};
+
+impl State {
+    /// All repositories, by their numbers.
+    pub fn repositories(&self) -> impl Iterator<Item = (u64, &Repository)> {
+        self.volumes.iter().flat_map(|volumes| &volumes.repositories).map(|(number, repository)| (*number, repository))
+    }
+
+    pub fn repository(&self, number: u64) -> Option<&Repository> {
+        self.volumes.as_ref()?.repositories.get(&number)
+    }
+
+    /// The repositories with copies of this volume.
+    pub fn repositories_of(&self, volume: u64) -> impl Iterator<Item = (u64, &Repository)> {
+        self.repositories().filter(move |(_, repository)| repository.volume == volume && !repository.is_over)
+    }
+
+    pub fn volume_by_number(&self, number: u64) -> Option<(&str, &VolumeRecord)> {
+        self.volumes().find(|(_, volume)| volume.number == number)
+    }
+
+    /// The newest copy of the data that the volume has now, and the number of its repository.
+    pub(crate) fn current_copy(&self, volume: u64) -> Option<(u64, &CopyRecord)> {
+        self.repositories_of(volume).filter_map(|(number, copies)| Some((number, copies.current()?))).max_by_key(|(_, copy)| copy.at_ms)
+    }
+
+    /// The repositories that are not being deleted.
+    pub(super) fn change_repositories(&mut self) -> impl Iterator<Item = &mut Repository> {
+        self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut()).filter(|copies| !copies.is_over)
+    }
+
+    pub(in crate::logic) fn change_repository(&mut self, number: u64) -> Option<&mut Repository> {
+        self.volumes.as_mut()?.repositories.get_mut(&number)
+    }
+
+    /// Records that this volume, and the volumes of linked services, are due to be copied. The leader then tells the volumes' nodes to make
+    /// the copies.
+    pub(super) fn volume_copy(&mut self, name: &str, node: Option<NodeId>, is_planned: bool) -> Outcome {
+        let repositories_max = self.capacity().repositories;
+        let short = bounded(name, NAME_BYTES_MAX);
+        if name.starts_with('/') && !self.allows(kinds::HISTORY) {
+            return Outcome::refused("invalid", format!("{short} is a folder of a node: the cluster copies only volumes"));
+        }
+        let Some(volume) = self.volume(name).cloned() else {
+            return Outcome::because(Reason::NoVolume { volume: short.to_owned() });
+        };
+        let keeper = match node {
+            Some(node) if node == volume.node => {
+                return Outcome::refused("invalid", format!("volume {short} itself is on this node: a copy must be on another one"));
+            }
+            Some(node) if self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) => Keeper::Node(node),
+            Some(node) => return Outcome::refused("stale", format!("node {node} is not ready")),
+            None => match self.keeper_for(name, &volume) {
+                Some(keeper) => keeper,
+                None => return Outcome::refused("no_place", format!("no other node is ready to get a copy of volume {short}")),
+            },
+        };
+        if !self.has_repository_for(&volume, &keeper) {
+            return Outcome::refused("limit", format!("there are copies in {repositories_max} places, the most a cluster keeps"));
+        }
+        let linked = self.copied_with(name);
+        let first = linked.first().map_or(volume.number, |(_, first)| first.number);
+        let place = linked.iter().position(|(other, _)| other == name).unwrap_or(0);
+        self.make_due(name, &volume, keeper, is_planned, (first, place as u32));
+        for (place, (other, record)) in (0..).zip(&linked).filter(|(_, (other, _))| other != name) {
+            let is_asked_for = self.repositories_of(record.number).any(|(_, copies)| copies.is_due && !copies.is_planned);
+            if let Some(keeper) = self.keeper_for(other, record).filter(|keeper| !is_asked_for && self.has_repository_for(record, keeper)) {
+                self.make_due(other, record, keeper, true, (first, place));
+            }
+        }
+        Outcome::Done
+    }
+
+    /// Returns the repository at this keeper that still accepts new copies of the volume.
+    pub(super) fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
+        // Without pruning, only a new repository lets old copies go.
+        let is_young =
+            |copies: &Repository| self.allows(kinds::PRUNING) || self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
+        let is_open = |copies: &Repository| {
+            copies.origin.is_none() && copies.damaged_ms.is_none() && copies.is_displaced.is_none() && is_young(copies)
+        };
+        self.repositories_of(volume.number)
+            .filter(|(_, copies)| copies.keeper == *keeper && is_open(copies))
+            .map(|(number, _)| number)
+            .last()
+    }
+
+    /// Whether the keeper has a repository for the next copy, or the limit allows creating one.
+    pub(crate) fn has_repository_for(&self, volume: &VolumeRecord, keeper: &Keeper) -> bool {
+        let repositories_max = self.capacity().repositories;
+        self.open_repository(volume, keeper).is_some() || self.repositories().count() < repositories_max
+    }
+
+    fn make_due(&mut self, name: &str, volume: &VolumeRecord, keeper: Keeper, is_planned: bool, turn: (u64, u32)) {
+        let (now, known) = (self.stamp_ms, self.open_repository(volume, &keeper));
+        let failures = self.last_tried(volume).map_or(0, |last| last.failures);
+        let new = self.new_repository(name, volume.number, keeper);
+        let volumes = self.volumes.get_or_insert_default();
+        let number = known.unwrap_or_else(|| {
+            volumes.last += 1;
+            volumes.last
+        });
+        // Cancel pending copies into the volume's other repositories, because their nodes may be lost or full.
+        for (_, other) in volumes.repositories.iter_mut().filter(|(other, copies)| copies.volume == volume.number && **other != number) {
+            other.is_due = false;
+            other.is_over |= other.newest.is_none();
+        }
+        let copies = volumes.repositories.entry(number).or_insert(new);
+        (copies.is_due, copies.changed_ms, copies.is_planned) = (true, now, is_planned);
+        (copies.failures, copies.is_full, copies.turn) = (failures, false, turn);
+        copies.problem.clear();
+    }
+
+    fn new_repository(&self, name: &str, volume: u64, keeper: Keeper) -> Repository {
+        let first_name = match self.current_copy(volume).and_then(|(number, _)| self.repository(number)) {
+            // A path names no project, and has characters that do not fit into the name of an object.
+            _ if name.starts_with('/') => self.project_of_volume(name).full_name(&format!("folder.{:x}", fingerprint(name.as_bytes()))),
+            Some(known) if known.owner.is_some() => known.name.clone(),
+            _ => name.to_owned(),
+        };
+        Repository { owner: (first_name != name).then(|| name.to_owned()), ..Repository::new(volume, &first_name, keeper, self.stamp_ms) }
+    }
+
+    /// The repositories that would survive the loss of the volume's node.
+    pub(crate) fn copies_elsewhere(&self, volume: &VolumeRecord) -> impl Iterator<Item = &Repository> {
+        self.repositories_of(volume.number).map(|(_, copies)| copies).filter(|copies| copies.node() != Some(volume.node))
+    }
+
+    /// The repository that was used in the most recent attempt to copy the volume.
+    pub(crate) fn last_tried(&self, volume: &VolumeRecord) -> Option<&Repository> {
+        self.copies_elsewhere(volume).max_by_key(|copies| (copies.is_due, copies.changed_ms))
+    }
+
+    /// Where the next copy goes. If the project has a bucket, the copy goes there. Otherwise it goes to the same node as last time, because
+    /// then only changes are copied. If that node is full, it goes to the next node. The first copy goes to the node with the fewest
+    /// repositories.
+    pub(crate) fn keeper_for(&self, name: &str, volume: &VolumeRecord) -> Option<Keeper> {
+        self.keeper_with(self.backups_of(name), volume)
+    }
+
+    /// Whether the cluster may choose this node for copies. They could fill the share of a lent disk, which stops its tasks. And a
+    /// volunteer must not get the data of services that stay off its node.
+    pub(crate) fn takes_copies(&self, node: &NodeRecord) -> bool {
+        self.takes_tasks(node) && node.offer().lent.disk.is_none() && !is_volunteer(node)
+    }
+
+    /// Like `keeper_for`, with these options in force.
+    pub(super) fn keeper_with(&self, options: Option<&Backups>, volume: &VolumeRecord) -> Option<Keeper> {
+        if let Some(bucket) = options.and_then(|backups| backups.bucket.clone()) {
+            return Some(Keeper::Bucket(Box::new(bucket)));
+        }
+        let nodes = || self.nodes.values().filter(|node| node.id != volume.node && self.takes_copies(node)).map(|node| node.id);
+        let known = self.copies_elsewhere(volume).filter(|copies| nodes().any(|node| copies.node() == Some(node)));
+        let count = |node: &NodeId| self.repositories().filter(|(_, repository)| repository.node() == Some(*node)).count();
+        let node = match known.max_by_key(|copies| (copies.is_due, copies.changed_ms)) {
+            Some(last) if last.is_full => nodes().find(|node| Some(*node) > last.node()).or_else(|| nodes().next()),
+            Some(last) => last.node(),
+            None => nodes().min_by_key(count),
+        };
+        node.map(Keeper::Node)
+    }
+
+    pub(super) fn volume_copied(&mut self, number: u64, copy: CopyRecord) -> Outcome {
+        let (now, has_history) = (self.stamp_ms, self.allows(kinds::HISTORY));
+        // A restore may have found damage while this copy was being made.
+        let sound = self.repository(number).filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
+        let Some(volume) = sound.map(|repository| repository.volume) else { return Outcome::Done };
+        if has_history {
+            self.hold_if_shrunk(volume, &copy);
+        }
+        let Some(repository) = self.change_repository(number) else { return Outcome::Done };
+        if let Some(until_ms) = copy.facts.and_then(|facts| facts.read_until_ms) {
+            repository.read_until_ms = Some(until_ms);
+            repository.proved_ms = repository.proved_ms.map(|proved| proved.max(until_ms.saturating_sub(COPIES_READ_WITHIN_MS)));
+        }
+        if copy.is_proved {
+            repository.proved_ms = Some(copy.at_ms);
+        }
+        // A request that arrived while this copy was being made asks for newer data, so in that case another copy is still due.
+        repository.is_due &= copy.at_ms < repository.changed_ms;
+        repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
+        (repository.changed_ms, repository.newest, repository.failures, repository.former) = (now, Some(copy), 0, None);
+        repository.problem.clear();
+        if self.allows(kinds::PRUNING) {
+            self.expire_copies(volume);
+        }
+        self.thin_out_lists();
+        if has_history {
+            self.end_old_repositories(volume, number);
+        } else {
+            self.end_third_repository(volume, number);
+        }
+        Outcome::Done
+    }
+
+    /// Records that a copy, or the restore into the new volume `volume`, has found damage. A copy that is due goes into a new repository.
+    pub(super) fn copies_damaged(&mut self, number: u64, volume: Option<u64>, why: String, is_filled: bool) -> Outcome {
+        let now = self.stamp_ms;
+        let Some(copies) = self.change_repository(number) else { return self.volume_copy_failed(number, volume, why, false) };
+        let before = copies.clone();
+        (copies.damaged_ms, copies.is_due, copies.pruning) = (before.damaged_ms.or(Some(now)), false, None);
+        if let Some(new) = volume.filter(|_| is_filled) {
+            self.volume_filled(new);
+        }
+        if volume.is_some_and(|new| self.standby_by_number(new).is_some() || self.take_another_copy(new)) {
+            let why = format!("a copy is damaged: {why}");
+            self.event("volume.not_restored", before.volume_name(), &bounded(&why, EVENT_TEXT_BYTES_MAX));
+        } else {
+            // If the new volume has got its name, this only records what it lacks.
+            self.volume_copy_failed(number, volume, why, false);
+        }
+        // If already the first copy of a repository is damaged, the keeper may be broken. So wait, as after any other failure.
+        let of = self.volume_by_number(before.volume).map(|(name, of)| (name.to_owned(), of.clone()));
+        if let Some((name, of)) = of.filter(|_| before.is_due && before.newest.is_some() && !before.is_over)
+            && self.has_repository_for(&of, &before.keeper)
+        {
+            self.make_due(&name, &of, before.keeper, before.is_planned, before.turn);
+        }
+        Outcome::Done
+    }
+
+    /// Records that a copy or a restore failed. For a restore, `volume` is the number of the incomplete new volume, whose data is then
+    /// deleted.
+    pub(super) fn volume_copy_failed(&mut self, number: u64, volume: Option<u64>, why: String, is_full: bool) -> Outcome {
+        let (now, prunes) = (self.stamp_ms, self.allows(kinds::PRUNING));
+        let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
+        let unfilled = volume.and_then(|volume| self.volumes.as_mut()?.given_up.get_mut(&volume)).filter(|new| new.copy.is_some());
+        let mut name = unfilled.map(|new| {
+            new.is_over = true;
+            new.name.clone()
+        });
+        if let Some(repository) = self.change_repository(number) {
+            (repository.problem, repository.changed_ms) = (why.clone(), now);
+            if volume.is_none() {
+                (repository.is_due, repository.is_full, repository.failures) = (false, is_full, repository.failures.saturating_add(1));
+            }
+            // What the copy has stored would keep the disk full.
+            if prunes && is_full && volume.is_none() && repository.newest.is_some() && repository.damaged_ms.is_none() {
+                ask_for_pruning(repository, None);
+            }
+            let of = repository.volume;
+            name = name.or_else(|| Some(self.volume_by_number(of)?.0.to_owned()));
+        }
+        let event = if volume.is_some() { "volume.not_restored" } else { "volume.not_copied" };
+        self.event(event, &name.unwrap_or_default(), &why);
+        Outcome::Done
+    }
+
+    /// The volumes on lost nodes whose newest copy is stored on `node`.
+    pub(super) fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
+        let newest = |volume: u64| {
+            let copied = self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
+            copied.max_by_key(|(_, copies)| copies.at_ms()).and_then(|(_, copies)| copies.node())
+        };
+        let lost = self.volumes().filter(move |(_, volume)| volume.node != node && !self.is_present(volume.node));
+        lost.filter(move |(_, volume)| newest(volume.number) == Some(node)).map(|(name, _)| name)
+    }
+
+    /// Marks a volume's repositories for deletion.
+    pub(super) fn end_copies_of(&mut self, volume: u64) {
+        self.change_repositories().filter(|repository| repository.volume == volume).for_each(|repository| repository.is_over = true);
+    }
+}

@@ -1,0 +1,257 @@
+//! Manages given-up volumes, which are volumes that a user has removed or replaced. The data of such a volume stays on its node for a week,
+//! so that the user can restore the volume.
+//!
+//! An import uses the same records. The new volume gets its name only when all data has arrived, so services never see partial data. If
+//! an import is interrupted, its data is deleted like that of any given-up volume.
+
+use super::image_history::writers_until;
+use crate::logic::{
+    kinds,
+    state::{State, apply::Outcome, events::bounded},
+};
+use disco_model::{
+    base::{
+        ids::NodeId,
+        limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
+    },
+    projects::project::Project,
+    refusal::Reason,
+    services::service::is_name,
+    volumes::volume::{GivenUpVolume, VolumeChange, VolumeRecord},
+};
+
+impl State {
+    pub(in crate::logic::state) fn change_volume(&mut self, change: VolumeChange) -> Outcome {
+        let outcome = match change {
+            VolumeChange::Remove { name, used } => self.volume_remove(&name, used),
+            VolumeChange::Restore { number, replace, import } => self.volume_restore(number, replace, import),
+            VolumeChange::Import { name, node, import, replace } => self.volume_import(name, node, import, replace),
+            VolumeChange::Delete { number, early } if self.allows(kinds::HISTORY) && self.repository(number).is_some() => {
+                self.delete_repository(number, early)
+            }
+            VolumeChange::Delete { number, early } => self.volume_delete(number, early),
+            VolumeChange::Forget(number) => self.volume_forget(number),
+            VolumeChange::Copy { name, node, is_planned } => self.volume_copy(&name, node, is_planned),
+            VolumeChange::Copied { repository, copy } => self.volume_copied(repository, copy),
+            VolumeChange::FromCopy { name, node, repository, import, at_ms } => {
+                self.volume_from_copy(name, node, repository, import, at_ms)
+            }
+            VolumeChange::Filled(number) => self.volume_filled(number),
+            VolumeChange::CopyFailed { repository, volume, why, is_full } => self.volume_copy_failed(repository, volume, why, is_full),
+            VolumeChange::Damaged { repository, volume, why, is_filled } => self.copies_damaged(repository, volume, why, is_filled),
+            VolumeChange::Move { name, node } => self.volume_move(&name, node),
+            VolumeChange::Moved { repository, step, snapshot } => self.move_step_done(repository, step, snapshot),
+            VolumeChange::MoveFailed { repository, why, is_final } => self.move_failed(repository, &why, is_final),
+            VolumeChange::Zone { node, rule } => self.zone_set(node, rule),
+            VolumeChange::Lost { name, node, silent_ms } => self.volume_lost(&name, node, silent_ms),
+            VolumeChange::Disk { number, turn, change } => self.change_disk(number, turn, change),
+            VolumeChange::Located { operation, zone } => self.machine_located(operation, &zone),
+            VolumeChange::Rename { name, to, replace } => self.volume_rename(&name, to, replace),
+            VolumeChange::Pruned { repository, round } => self.pruned(repository, round),
+            VolumeChange::Waited(ms) => self.waited(ms),
+            VolumeChange::Accept(name) => self.accept_loss(&name),
+            VolumeChange::Standby { name, node } => self.set_standby(&name, node),
+            VolumeChange::Unpacked { number, snapshot, problem } => self.standby_unpacked(number, snapshot, &problem),
+        };
+        self.check_losses();
+        self.check_move();
+        self.check_standbys();
+        self.check_update_copies();
+        self.forget_unused_copies();
+        outcome
+    }
+
+    pub fn given_up_volumes(&self) -> impl Iterator<Item = &GivenUpVolume> {
+        self.volumes.iter().flat_map(|volumes| volumes.given_up.values())
+    }
+
+    pub(super) fn given_up_volume(&self, number: u64) -> Result<&GivenUpVolume, Outcome> {
+        let volume = self.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).filter(|volume| !volume.is_over);
+        volume.ok_or_else(|| Outcome::because(Reason::NoGivenUpVolume { number }))
+    }
+
+    /// Turns the volume `name` into a given-up volume. Stops all tasks that use the volume, because its data may be deleted.
+    ///
+    /// # Errors
+    /// There are too many given-up volumes.
+    pub(super) fn give_up_volume(&mut self, name: &str) -> Result<(), Outcome> {
+        let volumes_max = self.capacity().volumes;
+        let since_ms = self.stamp_ms;
+        let Some(volumes) = &mut self.volumes else { return Ok(()) };
+        // A name that begins with `/` is a folder that belongs to the node. Only its record is removed, and its data is not deleted.
+        if !name.starts_with('/') && volumes.given_up.len() >= volumes_max {
+            let remedy = "`disco volume rm NAME.NUMBER` deletes the data of one";
+            return Err(Outcome::refused("limit", format!("the data of {volumes_max} given-up volumes is still there: {remedy}")));
+        }
+        // In a restored cluster, a volume may still be on a node of the old cluster. Then there is no data to keep.
+        if let Some(record) = volumes.by_name.remove(name)
+            && !name.starts_with('/')
+            && (self.nodes.contains_key(&record.node) || volumes.disks.contains_key(&record.number))
+        {
+            let volume = GivenUpVolume::new(name.to_owned(), record, since_ms);
+            volumes.given_up.insert(volume.record.number, volume);
+        }
+        self.stop_users_of(name);
+        Ok(())
+    }
+
+    pub(super) fn stop_users_of(&mut self, name: &str) {
+        for task in self.tasks.values_mut() {
+            let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+            task.wanted &= !spec.is_some_and(|spec| spec.data().any(|data| data == name));
+        }
+        self.update_service_health();
+    }
+
+    /// Restores a given-up volume. If another volume has the same name, `replace` must be set, and that other volume is given up.
+    pub(super) fn volume_restore(&mut self, number: u64, replace: bool, import: Option<u64>) -> Outcome {
+        let volume = match self.given_up_volume(number) {
+            Ok(volume) => volume.clone(),
+            Err(refused) => return refused,
+        };
+        let GivenUpVolume { name, mut record, .. } = volume;
+        // A person who chooses this data has seen what it lacks.
+        record.dropped.take_if(|_| import.is_none());
+        if volume.import != import || self.moving().is_some_and(|moving| moving.parts.iter().any(|part| part.new == number)) {
+            return Outcome::refused("stale", format!("the import of volume {name} has not ended: import it again"));
+        }
+        match self.nodes.get(&record.node) {
+            Some(node) if !self.is_leaving(node) => {}
+            _ if self.disk(number).is_some() => {}
+            _ => return Outcome::refused("stale", format!("the node of volume {name} leaves the cluster")),
+        }
+        if self.declared_disk(&name).is_some() && self.disk(number).is_none() {
+            let remedy = "remove `disk` and the volume's services from cluster.js, apply, and restore again";
+            return Outcome::refused(
+                "invalid",
+                format!("this data of volume {name} is on a node, but the volume now has a `disk`: {remedy}"),
+            );
+        }
+        let (present, restored_ms) = (self.volume(&name).map(|present| present.number), import.and(record.restored_ms));
+        // Imported data may come from any image that has run so far.
+        if let Some(present) = self.volume(&name).filter(|_| import.is_some()) {
+            record.writers = writers_until(present, restored_ms.unwrap_or(u64::MAX));
+        }
+        record.former_names = self.volume(&name).and_then(|present| present.former_names.clone()).or(record.former_names);
+        if present.is_some() {
+            if !replace {
+                return Outcome::refused("taken", format!("there is another volume {name}, which would be given up"));
+            }
+            if let Err(refused) = self.give_up_volume(&name) {
+                return refused;
+            }
+        }
+        if let Some(volumes) = &mut self.volumes {
+            volumes.given_up.remove(&number);
+            if let Some(old) = present.and_then(|present| volumes.given_up.get_mut(&present)) {
+                old.is_replaced = import.is_some();
+            }
+            volumes.by_name.insert(name.clone(), record);
+        }
+        self.gather_copies(&name, restored_ms);
+        self.resume_returns(&name);
+        self.return_with_data(&name);
+        // The newest copy has the data that was just given up. If no node takes a copy now, the plan asks later.
+        let is_outdated = self.current_copy(number).is_none() && self.repositories_of(number).any(|(_, copies)| copies.former.is_some());
+        if import.is_none() && is_outdated && self.backup_of(&name).every_ms.is_some() {
+            self.volume_copy(&name, None, true);
+        }
+        self.event(if import.is_some() { "volume.created" } else { "volume.restored" }, &name, "");
+        Outcome::Done
+    }
+
+    /// Prepares a volume whose data will arrive at `node`.
+    fn volume_import(&mut self, name: String, node: NodeId, import: u64, replace: bool) -> Outcome {
+        if self.volume(&name).is_some() && !replace {
+            let name = bounded(&name, NAME_BYTES_MAX);
+            return Outcome::because(Reason::VolumeExists { volume: name.to_owned() });
+        }
+        self.new_volume(name, node, import).map_or_else(|refused| refused, |_| Outcome::Done)
+    }
+
+    /// Records a volume that has no data and no name yet.
+    pub(super) fn new_volume(&mut self, name: String, node: NodeId, import: u64) -> Result<&mut GivenUpVolume, Outcome> {
+        let volumes_max = self.capacity().volumes;
+        let project = Project::of(&name);
+        if !is_name(&project.short_name(&name)) || (name.starts_with('/') && self.allows(kinds::HISTORY)) {
+            let name = bounded(&name, NAME_BYTES_MAX);
+            let why = format!("a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{name}`");
+            return Err(Outcome::refused("invalid", why));
+        }
+        if !self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) {
+            return Err(Outcome::refused("stale", format!("node {node} takes no tasks")));
+        }
+        if self.declared_disk(&name).is_some() {
+            self.check_takes_disks(node, 1).map_err(|why| Outcome::refused("invalid", why))?;
+        }
+        self.open_project(&project)?;
+        let (since_ms, is_filled) = (self.stamp_ms, self.filled_mark());
+        let volumes = self.volumes.get_or_insert_default();
+        if volumes.by_name.len().max(volumes.given_up.len()) >= volumes_max {
+            return Err(Outcome::refused("limit", self.too_many_volumes()));
+        }
+        volumes.last += 1;
+        let number = volumes.last;
+        self.add_disk(&name, number, node);
+        let record = VolumeRecord { is_filled, ..VolumeRecord::new(node, since_ms, number) };
+        let volume = GivenUpVolume { import: Some(import), ..GivenUpVolume::new(name, record, since_ms) };
+        Ok(self.volumes.get_or_insert_default().given_up.entry(number).or_insert(volume))
+    }
+
+    /// Marks a given-up volume for deletion. From now on the volume cannot be restored, and the leader tells the node to delete the data.
+    /// `early` is true if a user asked for the deletion before the retention time has passed.
+    fn volume_delete(&mut self, number: u64, early: bool) -> Outcome {
+        match self.given_up_volume(number) {
+            Ok(volume) if !early && volume.deleted_ms().is_none_or(|at| self.stamp_ms < at) => {
+                return Outcome::refused("stale", format!("the data of volume {} must stay for some more time", volume.name));
+            }
+            Ok(_) => {}
+            Err(refused) => return refused,
+        }
+        if let Some(volume) = self.volumes.as_mut().and_then(|volumes| volumes.given_up.get_mut(&number)) {
+            volume.is_over = true;
+        }
+        self.forget_dropped_writes(|_, dropped| early && dropped.volume == number);
+        Outcome::Done
+    }
+
+    /// Removes the record of a volume or a repository after its node has deleted the data.
+    fn volume_forget(&mut self, number: u64) -> Outcome {
+        let Some(volumes) = &mut self.volumes else { return Outcome::Done };
+        volumes.repositories.retain(|known, repository| *known != number || !repository.is_over);
+        if volumes.given_up.get(&number).is_some_and(|volume| volume.is_over)
+            && let Some(volume) = volumes.given_up.remove(&number)
+        {
+            volumes.disks.remove(&number);
+            if !self.allows(kinds::HISTORY) {
+                self.end_copies_of(number);
+            }
+            if volume.import.is_none() {
+                self.event("volume.deleted", &volume.name, "");
+            }
+        }
+        Outcome::Done
+    }
+
+    /// Forgets all given-up volumes and copies on a removed node, because their data is lost with the node.
+    pub(in crate::logic::state) fn forget_given_up_on(&mut self, node: NodeId) {
+        self.end_copies_on(node);
+        let Some(volumes) = &mut self.volumes else { return };
+        volumes.repositories.retain(|_, repository| repository.node() != Some(node));
+        volumes.zones.remove(&node);
+        let is_gone = |number: &u64, volume: &mut GivenUpVolume| volume.record.node == node && !volumes.disks.contains_key(number);
+        let gone: Vec<(u64, GivenUpVolume)> = volumes.given_up.extract_if(.., is_gone).collect();
+        // A disk outlives the node, so its record stays until the provider has deleted it. But no data can arrive any more.
+        let with_disks = volumes.given_up.values_mut().filter(|volume| volume.record.node == node);
+        with_disks.for_each(|volume| volume.is_over |= volume.import.is_some());
+        // Keep the copies of these volumes on other nodes: those copies are now all that is left of the data.
+        if !gone.is_empty() {
+            let names: Vec<&str> = gone.iter().map(|(_, volume)| volume.name.as_str()).collect();
+            let names = bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX);
+            self.event("volume.deleted", &names, "its node was removed");
+        }
+        self.check_move();
+        self.check_standbys();
+        self.check_update_copies();
+    }
+}

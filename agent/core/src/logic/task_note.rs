@@ -1,0 +1,21 @@
+//! A task's note while its node keeps it.
+
+use super::state::bounded;
+use disco_model::{base::limits::EVENT_TEXT_BYTES_MAX, services::task_note::TaskNote};
+
+/// A note, with the words of the runner, the registry or the health check.
+#[derive(Clone)]
+pub(super) struct Noted {
+    pub note: TaskNote,
+    pub why: String,
+}
+
+impl Noted {
+    pub(super) fn new(note: TaskNote, why: &str) -> Noted {
+        Noted { note, why: bounded(why, EVENT_TEXT_BYTES_MAX) }
+    }
+
+    pub(super) fn sentence(&self) -> String {
+        bounded(&self.note.sentence(&self.why), EVENT_TEXT_BYTES_MAX)
+    }
+}

@@ -1,0 +1,20 @@
+//! The cluster itself: its nodes and managers, who may join and administer it, upgrades and recovery.
+
+pub mod admins;
+pub mod backup;
+pub mod departures;
+pub mod formation;
+pub mod joins;
+pub mod large_cluster;
+pub mod liveness;
+pub mod log_kinds;
+pub mod nodes;
+pub mod permissions;
+pub mod reachability;
+pub mod restore;
+pub mod shares;
+pub mod single_node;
+pub mod time;
+pub mod tokens;
+pub mod upgrade;
+pub mod voters;

@@ -1,0 +1,201 @@
+//! Tests which commands each authenticated client may send. `agent/tests/node/who_may.rs` tests the gRPC methods.
+
+use crate::commands::samples;
+
+use crate::support::single_node::World;
+use disco_model::{
+    base::ids::NodeId,
+    cluster::{
+        admin::AdminAccess,
+        authority::{Authorities, NextKeys},
+        node::Role,
+    },
+    command::Command,
+    io::Input,
+    projects::{project::Project, secret::SecretValue},
+    query::{Answer, Op, Peer, Principal},
+    services::task::Orders,
+};
+
+/// The commands that administrators may send. The next two lists are for scripts and for deploy certificates. A command that is missing
+/// from a sender's list must be denied to that sender. That includes commands that are added in the future.
+const ADMINS_MAY: &[&str] = &[
+    "Scale",
+    "Configure",
+    "KvSet",
+    "KvDelete",
+    "TokenRevoke",
+    "InstanceSet",
+    "Destroy",
+    "ModulesPut",
+    "ModulesRollback",
+    "ServiceScale",
+    "ServiceRestart",
+    "ServiceRollback",
+    "ServiceRemove",
+    "ServiceImage",
+    "ServiceRun",
+    "CaAdvance",
+    "StateCheck",
+    "Volume Remove",
+    "Volume Restore",
+    "Volume Import",
+    "Volume Delete",
+    "Volume Copy",
+    "Volume FromCopy",
+    "Volume Move",
+    "Volume Rename",
+    "Volume Accept",
+    "ImageSet",
+    "BuildStart",
+    "ImageRemove",
+    "AdminIssue",
+    "AdminRevoke",
+    "Project KvSet",
+    "Project KvDelete",
+    "Project ModulesPut",
+    "Project ModulesRollback",
+    "Project ReturnTo",
+    "Project PortsRetry",
+    "Project Remove",
+    "Project SecretRemove",
+    "Project SecretsRollback",
+    "Project ServicesStop",
+    "Project ServicesStart",
+    "Project ServicesRemove",
+    "Project ServicesRecreate",
+    "Project Links",
+    "Project DeployReport",
+    "Project DeployWish",
+];
+const SCRIPTS_MAY: &[&str] = &[
+    "Scale",
+    "KvSet",
+    "KvDelete",
+    "ServiceSet",
+    "ServiceScale",
+    "ServiceRestart",
+    "ServiceRollback",
+    "ServiceRemove",
+    "ServiceImage",
+    "ServiceRun",
+    "Project KvSet",
+    "Project KvDelete",
+    "Project ServiceSet",
+];
+const DEPLOYS_MAY: &[&str] = &[
+    "ModulesPut",
+    "ModulesRollback",
+    "Project ModulesPut",
+    "Project ModulesRollback",
+    "Project ReturnTo",
+    "Project PortsRetry",
+    "Project DeployReport",
+];
+
+fn name(command: &Command) -> String {
+    let change = match command {
+        Command::Project { change, .. } => format!("{change:?}"),
+        Command::Volume(change) => format!("{change:?}"),
+        _ => return samples::name(command).into(),
+    };
+    format!("{} {}", samples::name(command), change.split(|letter: char| !letter.is_alphanumeric()).next().unwrap_or_default())
+}
+
+/// A sample of every command. Samples that name a project are changed to name the first project.
+fn commands() -> Vec<Command> {
+    let all = samples::samples().into_iter().flat_map(|(_, commands)| commands);
+    let all = all.chain(samples::values().into_iter().map(|(_, command)| command));
+    let all = all.chain(samples::proposals().into_iter().map(|(_, proposal)| proposal.command));
+    let in_first = |command| match command {
+        Command::Project { change, .. } => Command::Project { project: Project::FIRST, change },
+        other => other,
+    };
+    all.map(in_first).collect()
+}
+
+/// Whether a new cluster refuses the request with the code `denied`. Refusals with other codes do not count.
+fn is_denied(principal: &Principal, op: &Op) -> bool {
+    let answer = World::new().ask(principal.clone(), op.clone());
+    matches!(answer, Answer::Refused { code: "denied", .. })
+}
+
+#[test]
+fn a_request_may_contain_only_commands_that_its_sender_is_allowed_to_send() {
+    let script = |project| Principal::Script { term: World::new().term(), project };
+    let other = || Project::parse("shop").expect("the name is valid");
+    let senders: [(Principal, &[&str]); 8] = [
+        (Principal::Admin, ADMINS_MAY),
+        (script(Project::FIRST), SCRIPTS_MAY),
+        (script(other()), &[]),
+        (Principal::Deploy(Project::FIRST, None), DEPLOYS_MAY),
+        (Principal::Deploy(other(), None), &[]),
+        (Principal::Reader, &[]),
+        (Principal::Node(NodeId(1)), &[]),
+        (Principal::Joiner, &[]),
+    ];
+    for command in commands() {
+        let (name, op) = (name(&command), Op::Command(command));
+        for (sender, allowed) in &senders {
+            assert_eq!(is_denied(sender, &op), !allowed.contains(&name.as_str()), "{sender:?} {name}");
+        }
+    }
+}
+
+#[test]
+fn only_administrators_may_send_requests_that_the_leader_turns_into_commands() {
+    let ops = [
+        Op::TokenCreate { role: Role::Worker, ttl_ms: 1, uses: 1, labels: None },
+        Op::NodeRemove("n1".into()),
+        Op::NodeDrain { node: "n1".into(), drain: true },
+        Op::NodePrefer { node: "n1".into(), role: Role::Worker },
+        Op::CaRotate(Box::new(NextKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8], term: 1 })),
+        Op::UpgradeFinish,
+        Op::SecretSet { project: Project::FIRST, name: "db".into(), value: SecretValue::new(vec![1]) },
+    ];
+    let script = Principal::Script { term: World::new().term(), project: Project::FIRST };
+    for op in ops {
+        assert!(!is_denied(&Principal::Admin, &op), "{op:?}");
+        for sender in
+            [script.clone(), Principal::Deploy(Project::FIRST, None), Principal::Reader, Principal::Node(NodeId(1)), Principal::Joiner]
+        {
+            assert!(is_denied(&sender, &op), "{sender:?} {op:?}");
+        }
+    }
+}
+
+#[test]
+fn a_member_that_is_behind_admits_the_administrators_of_the_newest_answer() {
+    let mut world = World::new();
+    let (own, applied) = (world.authorities.clone(), world.replica.applied());
+    let newer = Authorities { admins: Some(AdminAccess { unlisted: true, ..AdminAccess::default() }), ..own.clone() };
+    assert_ne!(own, newer);
+    let answer = |index: u64, authorities: &Authorities| Input::ReportAnswered {
+        leader: Some((NodeId(2), "127.0.0.2:5080".into())),
+        managers: vec![Peer { node: NodeId(2), address: "127.0.0.2:5080".into(), public_key: vec![2; 32] }],
+        removed: vec![],
+        orders: Orders { index, ..Orders::default() },
+        authorities: authorities.clone(),
+        leave_seat: None,
+    };
+    world.input(answer(applied - 1, &newer));
+    assert_eq!(world.authorities, own, "the member's own state is newer");
+    world.input(answer(applied + 90, &newer));
+    assert_eq!(world.authorities, newer);
+    world.input(answer(applied + 50, &own));
+    assert_eq!(world.authorities, newer, "a late answer must change nothing");
+}
+
+#[test]
+fn a_certificate_for_monitoring_reads_the_status_and_the_events_only() {
+    use disco_model::query::{Query, Request};
+    let mut world = World::new();
+    let mut is_denied = |request| matches!(world.request(Principal::Reader, request), Answer::Refused { code: "denied", .. });
+    let read = |query| Request::Read { stale: true, query };
+    assert!(!is_denied(read(Query::Status)) && !is_denied(read(Query::Events { after: 0, limit: 0 })));
+    let key = Query::ProjectKey { project: Project::FIRST, key: "k".into() };
+    for query in [Query::KvGet("k".into()), key, Query::Tokens, Query::Admins, Query::Secrets(Project::FIRST)] {
+        assert!(is_denied(read(query.clone())), "{query:?}");
+    }
+    assert!(is_denied(Request::Eval { project: Project::FIRST, expression: "1".into() }) && is_denied(Request::Backup { index: 0 }));
+}

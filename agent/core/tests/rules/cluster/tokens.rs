@@ -1,0 +1,66 @@
+//! A cluster accepts a token that is sent as it is only until it has finished its upgrade from release 69c97c8.
+
+use crate::support::single_node::{World, config};
+use disco_core::logic::{
+    replica::{Build, Config},
+    token,
+};
+use disco_model::{
+    base::ids::{NodeId, Now, Ticket},
+    cluster::{node::Role, token::ShownToken},
+    command::{Joiner, KINDS_BEFORE_CEILING, KINDS_KNOWN},
+    io::{Input, Restored},
+    query::{Answer, Op, Principal, Request, Written},
+};
+use std::collections::BTreeMap;
+
+fn ask(world: &mut World, request: Request) -> Answer {
+    world.asked += 1;
+    world.input(Input::Request { ticket: Ticket(world.asked), principal: Principal::Joiner, request });
+    world.answers.remove(&world.asked).expect("a cluster of one node answers at once")
+}
+
+/// The answers to a download and to the join of a new node.
+fn fetch_and_join(world: &mut World, token: &ShownToken, id: u8) -> (Answer, Answer) {
+    let node = Joiner {
+        id: NodeId(id.into()),
+        name: format!("n{id}"),
+        address: format!("127.0.0.1:{id}"),
+        public_key: vec![id; 32],
+        cpus: 1,
+        memory: 1 << 30,
+        labels: BTreeMap::new(),
+        instance: None,
+        commands_known: KINDS_KNOWN,
+    };
+    (ask(world, Request::Fetch { token: token.clone() }), ask(world, Request::Join { token: token.clone(), node }))
+}
+
+#[test]
+fn a_plain_token_works_until_the_upgrade_is_finished_and_its_proof_works_afterwards() {
+    let older = Config { build: Build { kinds_known: KINDS_BEFORE_CEILING, ..Build::default() }, ..config(true) };
+    let mut world = World::boot(older, Restored::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new());
+    world.advance(5_000);
+    let created = world.ask(Principal::Admin, Op::TokenCreate { role: Role::Worker, ttl_ms: 3_600_000, uses: 9, labels: None });
+    let Answer::Written { result: Written::TokenCreated { token, .. }, .. } = created else { panic!("{created:?}") };
+    let secret = token.splitn(3, '-').last().expect("the secret is the last part");
+    let proved = ShownToken::new(secret, token::key_of(secret));
+    let plain = ShownToken { sent: true, ..proved.clone() };
+
+    let mut world = world.restart();
+    world.advance(5_000);
+    let before = fetch_and_join(&mut world, &plain, 2);
+    assert!(matches!(before, (Answer::Written { .. }, Answer::Joined(_))), "{before:?}");
+
+    let finished = world.ask(Principal::Admin, Op::UpgradeFinish);
+    assert!(matches!(finished, Answer::Written { .. }), "{finished:?}");
+    let mut world = world.restart();
+    world.advance(5_000);
+    let after = fetch_and_join(&mut world, &plain, 3);
+    let (Answer::Refused { code: "token_unknown", why: fetch, .. }, Answer::Refused { code: "too_old", why: join, .. }) = &after else {
+        panic!("{after:?}")
+    };
+    assert!(fetch.contains("disco token create") && join.contains("install the cluster's release"), "{after:?}");
+    let with_proof = fetch_and_join(&mut world, &proved, 3);
+    assert!(matches!(with_proof, (Answer::Written { .. }, Answer::Joined(_))), "{with_proof:?}");
+}

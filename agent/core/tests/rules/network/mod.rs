@@ -1,0 +1,11 @@
+//! The network: addresses, links, ports, public names and certificates.
+
+pub mod addresses;
+pub mod certificates;
+pub mod dns;
+pub mod links;
+pub mod ports;
+pub mod public;
+pub mod public_address;
+pub mod shared_networks;
+pub mod table;

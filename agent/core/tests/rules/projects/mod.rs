@@ -1,0 +1,11 @@
+//! Projects: what a folder applies, with its versions, scripts, keys, secrets, builds and deploys.
+
+pub mod builds;
+pub mod deploy_permissions;
+pub mod deploys;
+pub mod isolation;
+pub mod scopes;
+pub mod scripts;
+pub mod secrets;
+pub mod task_keys;
+pub mod versions;

@@ -1,0 +1,212 @@
+//! Tests secrets on a cluster of one node. `World` also checks that no secret appears on the disk or in the `Debug` output of an effect.
+
+use crate::support::single_node::{PLAIN, World, spec};
+use disco_model::{
+    base::limits::SECRET_BYTES_MAX,
+    cluster::authority::{NextKeys, Stage},
+    command::{Command, ProjectChange},
+    io::Input,
+    projects::{
+        project::Project,
+        secret::{BACKUP_KEY, PROVIDER, SecretValue},
+    },
+    query::{Answer, Op, Principal, Query, Request, View, Written},
+    services::{
+        container::{ContainerSpec, Image},
+        service::ServiceSpec,
+        service_record::Rollout,
+        task::{Exit, TaskEvent},
+    },
+};
+use std::collections::BTreeMap;
+
+/// The spec of a service with two tasks. Both have the secret `db` in their environment.
+fn with_secret(program: &str) -> ServiceSpec {
+    ServiceSpec { env_secrets: Some(BTreeMap::from([("PASSWORD".into(), "db".into())])), ..spec(program, 2) }
+}
+
+fn set_in(world: &mut World, project: &Project, name: &str, value: &str) -> Answer {
+    let (project, name, value) = (project.clone(), name.into(), SecretValue::new(value.into()));
+    world.ask(Principal::Admin, Op::SecretSet { project, name, value })
+}
+
+fn set(world: &mut World, name: &str, value: &str) {
+    let answer = set_in(world, &Project::FIRST, name, value);
+    assert!(matches!(answer, Answer::Written { result: Written::Done, .. }), "{answer:?}");
+}
+
+fn change(world: &mut World, project: &Project, change: ProjectChange) -> Answer {
+    world.ask(Principal::Admin, Op::Command(Command::Project { project: project.clone(), change }))
+}
+
+fn remove(world: &mut World, name: &str) -> Answer {
+    change(world, &Project::FIRST, ProjectChange::SecretRemove(name.into()))
+}
+
+/// The secret `db` of each running task.
+fn passwords(world: &World) -> Vec<&str> {
+    world.running.keys().map(|number| world.secrets[number]["db"].as_text().expect("it is text")).collect()
+}
+
+fn refusal(answer: Answer) -> String {
+    match answer {
+        Answer::Refused { code, why, .. } => format!("{code}: {why}"),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_service_waits_for_its_secret_and_a_new_value_replaces_its_tasks() {
+    let mut world = World::new();
+    world.set("web", with_secret("a"));
+    world.advance(2_000);
+    let problem = "service web: 0 of 2 tasks run: the secret `db` is not set: `disco secret set db`";
+    assert_eq!((world.programs().len(), world.status(Query::Status).problem_texts()), (0, vec![problem.to_owned()]));
+
+    let (first, second) = (format!("{PLAIN}1"), format!("{PLAIN}2"));
+    set(&mut world, "db", &first);
+    world.advance(3_000);
+    assert_eq!(passwords(&world), [&first, &first]);
+    assert_eq!(world.service("web").record.version, 1);
+    set(&mut world, "db", &first);
+    world.advance(3_000);
+    assert_eq!(world.started, 2, "setting the same value again restarts no task");
+    set(&mut world, "db", &second);
+    world.advance(6_000);
+    assert_eq!(passwords(&world), [&second, &second]);
+    assert_eq!(world.service("web").record.roll, Rollout::Done);
+
+    let View::Secrets(secrets) = world.read(Query::Secrets(Project::FIRST)) else { panic!("the answer must list secrets") };
+    assert_eq!((secrets.len(), secrets[0].name.as_str(), &secrets[0].used_by[..]), (1, "db", &["web".to_owned()][..]));
+    assert_eq!(refusal(remove(&mut world, "db")), "taken: web still uses the secret `db`: remove it from cluster.js first");
+    world.set("web", spec("a", 2));
+    world.advance(6_000);
+    assert!(world.assignment.as_ref().expect("the node has stored its orders").secrets.is_empty(), "no task needs the secret any more");
+    for existed in [true, false] {
+        let answer = remove(&mut world, "db");
+        assert!(matches!(answer, Answer::Written { result: Written::Existed(was), .. } if was == existed), "{answer:?}");
+    }
+    assert_eq!(world.replica.state().secrets, None);
+}
+
+#[test]
+fn an_update_that_names_a_missing_secret_stops_no_task() {
+    let mut world = World::new();
+    world.set("web", spec("a", 2));
+    world.advance(2_000);
+    let mut next = with_secret("b");
+    next.update.start_first = false;
+    world.set("web", next);
+    world.advance(10_000);
+    assert_eq!(world.programs(), ["a", "a"]);
+    set(&mut world, "db", PLAIN);
+    world.advance(10_000);
+    assert_eq!(world.programs(), ["b", "b"]);
+}
+
+#[test]
+fn an_isolated_node_starts_its_tasks_with_the_secrets_from_its_disk() {
+    let mut world = World::new();
+    set(&mut world, "db", PLAIN);
+    set(&mut world, "other", PLAIN);
+    world.set("web", with_secret("a"));
+    world.advance(2_000);
+    assert_eq!(
+        world.assignment.as_ref().expect("the node has stored its orders").secrets.len(),
+        1,
+        "the orders contain only the secrets that the tasks need"
+    );
+    let mut isolated = world.without_cluster();
+    for number in isolated.running.keys().copied().collect::<Vec<_>>() {
+        isolated.running.remove(&number);
+        isolated.input(Input::Task { number, event: TaskEvent::Ended(Exit::Signal(9)) });
+    }
+    isolated.advance(32_000);
+    assert_eq!((isolated.started, passwords(&isolated)), (2, vec![PLAIN; 2]));
+}
+
+#[test]
+fn secrets_stay_readable_when_the_certificate_authority_changes() {
+    let mut world = World::new();
+    set(&mut world, "db", PLAIN);
+    let keys = NextKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8; 32], term: 0 };
+    let steps = [Stage::Introduced, Stage::Certifying, Stage::Showing].map(|from| Op::Command(Command::CaAdvance { from, force: true }));
+    for op in [Op::CaRotate(Box::new(keys))].into_iter().chain(steps) {
+        let answer = world.ask(Principal::Admin, op);
+        assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+    }
+    assert_eq!((world.replica.state().ca.as_slice(), &world.replica.state().rotation), (&[8][..], &None));
+    world.set("web", with_secret("a"));
+    world.advance(2_000);
+    assert_eq!(passwords(&world), [PLAIN; 2]);
+}
+
+#[test]
+fn the_order_to_fetch_an_image_contains_the_login_for_its_registry() {
+    let mut world = World::new();
+    let login = format!("me:{PLAIN}");
+    assert!(refusal(set_in(&mut world, &Project::FIRST, "registry/ghcr.io", PLAIN)).contains("USER:PASSWORD"));
+    set(&mut world, "registry/ghcr.io", &login);
+    let image = |name: &str| ServiceSpec {
+        container: Some(Box::new(ContainerSpec::new(Image { name: name.into(), digest: None }))),
+        ..ServiceSpec::default()
+    };
+    world.set("web", image("ghcr.io/me/web:1"));
+    world.set("db", image("postgres:16"));
+    world.advance(2_000);
+    let logins: Vec<_> =
+        world.logins.iter().map(|(image, login)| (image.as_str(), login.as_ref().and_then(SecretValue::as_login))).collect();
+    assert_eq!(logins, [("ghcr.io/me/web:1", Some(("me", PLAIN))), ("postgres:16", None)]);
+    let ticket = world.send(Request::RegistryLogin { project: Project::FIRST, host: "ghcr.io".into() });
+    assert_eq!(world.answers.remove(&ticket), Some(Answer::RegistryLogin(Some(SecretValue::new(login.into())))));
+
+    let started = world.started;
+    set(&mut world, "registry/ghcr.io", "me:other");
+    world.advance(5_000);
+    assert_eq!(world.started, started, "a new login restarts no task");
+    assert!(matches!(remove(&mut world, "registry/ghcr.io"), Answer::Written { result: Written::Existed(true), .. }));
+}
+
+#[test]
+fn secrets_are_limited_and_removed_with_their_project() {
+    let mut world = World::new();
+    let long = "x".repeat(SECRET_BYTES_MAX + 1);
+    for (name, value, expected) in [
+        ("", "x", "invalid: a secret's name has 1 to 64"),
+        ("a b", "x", "not `a b`"),
+        ("-a", "x", "not `-a`"),
+        ("a", "", "invalid: a secret must have 1 to 131072 bytes, but this one has 0"),
+        ("a", &long, "this one has 131073"),
+    ] {
+        let refused = refusal(set_in(&mut world, &Project::FIRST, name, value));
+        assert!(refused.contains(expected), "{refused}");
+    }
+    let most = &long[1..];
+    let refused =
+        (0..20).map(|n| set_in(&mut world, &Project::FIRST, &format!("s{n}"), most)).find(|a| matches!(a, Answer::Refused { .. }));
+    assert!(refusal(refused.expect("one of them exceeds the limit")).contains("bytes, the most is 2097152; remove some"));
+    let before = world.replica.state().secrets.clone();
+    let blog = Project::parse("blog").expect("a valid name");
+    set_in(&mut world, &blog, "db", PLAIN);
+    assert_ne!(world.replica.state().secrets, before);
+    change(&mut world, &blog, ProjectChange::Remove);
+    assert_eq!(world.replica.state().secrets, before);
+}
+
+#[test]
+fn a_script_gets_only_the_secrets_of_its_own_project_and_no_client_gets_any() {
+    let mut world = World::new();
+    set(&mut world, "token", PLAIN);
+    set(&mut world, BACKUP_KEY, PLAIN);
+    set(&mut world, PROVIDER, PLAIN);
+    let term = world.term();
+    let script = |project| Principal::Script { term, project: Project::parse(project).expect("the name is valid") };
+    let mut ask = |principal, name: &str| world.request(principal, Request::ScriptSecret(name.into()));
+    assert_eq!(ask(script("/"), "token"), Answer::ScriptSecret(Some(SecretValue::new(PLAIN.into()))));
+    for (project, name) in [("blog", "token"), ("blog", "/token"), ("/", BACKUP_KEY), ("/", PROVIDER)] {
+        assert_eq!(ask(script(project), name), Answer::ScriptSecret(None), "{project} {name}");
+    }
+    for client in [Principal::Admin, Principal::Deploy(Project::FIRST, None), Principal::Reader] {
+        assert!(matches!(ask(client, "token"), Answer::Refused { code: "denied", .. }));
+    }
+}

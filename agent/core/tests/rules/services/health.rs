@@ -1,0 +1,51 @@
+//! Tests when a task counts as healthy.
+
+use disco_model::{
+    base::ids::NodeId,
+    cluster::node::NodeState,
+    services::task::{TaskNumber, TaskRecord, TaskSeen, TaskState},
+};
+
+#[test]
+fn the_three_definitions_of_healthy_differ_for_lost_nodes_and_paused_tasks() {
+    let (here, lost, removed) = (Some(NodeState::Ready), Some(NodeState::Lost), None);
+    // is_up, is_up_on, is_healthy
+    let cases = [
+        (TaskState::Running, here, [true, true, true]),
+        (TaskState::Running, lost, [true, false, false]),
+        (TaskState::Running, removed, [true, false, false]),
+        (TaskState::Exited, Some(NodeState::Draining), [true, true, true]),
+        (TaskState::Exited, lost, [true, false, true]),
+        (TaskState::Paused, here, [true, true, false]),
+        (TaskState::Held, here, [true, true, false]),
+        (TaskState::Pending, here, [false, false, false]),
+        (TaskState::Starting, here, [false, false, false]),
+        (TaskState::Stopping, here, [false, false, false]),
+        (TaskState::Failed, here, [false, false, false]),
+    ];
+    for (state, node, expected) in cases {
+        let number = TaskNumber(1);
+        let seen = TaskSeen { state, ..TaskSeen::pending(number) };
+        let service = String::from("web");
+        let task = TaskRecord {
+            number,
+            service,
+            version: 1,
+            node: NodeId(1),
+            wanted: true,
+            seen,
+            placed_ms: 0,
+            started: false,
+            hands_over: None,
+            follows: None,
+            host: None,
+            removed: None,
+            merges: None,
+            address: None,
+            joins: None,
+        };
+        assert_eq!([task.is_up(), task.is_up_on(node), task.is_healthy(node)], expected, "{state:?} on {node:?}");
+        let coming = matches!(state, TaskState::Pending | TaskState::Starting);
+        assert_eq!((task.is_coming_on(node), task.is_coming_on(lost)), (coming, false), "{state:?}");
+    }
+}

@@ -1,0 +1,285 @@
+//! A cluster for tests of services: only the replicated state, without Raft, network or real clocks. It applies commands from two sources:
+//! the tests and the leader's plan.
+
+use disco_core::logic::{
+    clock::ClusterClock,
+    plan::{self, Call, Decision, Observed, PlanInput, Unplaced},
+    raft::Membership,
+    state::{Outcome, State},
+};
+use disco_model::{
+    base::{
+        ids::{ClusterId, MemberId, NodeId, Now},
+        limits::ORDER_WAITS_MS,
+    },
+    cluster::node::NodeState,
+    command::{Command, Joiner, KINDS_KNOWN, Proposal},
+    network::table::Attachment,
+    services::{
+        container::{ContainerSpec, Image},
+        service::{Replicas, ServiceSpec},
+        service_record::ServiceRecord,
+        task::{Exit, TaskNumber, TaskRecord, TaskSeen, TaskState},
+    },
+    volumes::{copies::CopyRecord, volume::VolumeChange},
+};
+use std::collections::BTreeMap;
+
+pub struct Cluster {
+    pub state: State,
+    pub index: u64,
+    pub now: Now,
+    pub observed: Observed,
+    pub has_provider: bool,
+    /// The nodes, and the paths at which they have files.
+    pub files: Vec<(u64, &'static str)>,
+    clock: ClusterClock,
+}
+
+fn joiner(id: u64, memory: u64) -> Joiner {
+    Joiner {
+        id: NodeId(id),
+        name: format!("n{id}"),
+        address: format!("127.0.0.{id}:5080"),
+        public_key: vec![id as u8; 32],
+        cpus: 2,
+        memory,
+        labels: BTreeMap::new(),
+        instance: None,
+        commands_known: KINDS_KNOWN,
+    }
+}
+
+pub fn spec(program: &str, copies: u32) -> ServiceSpec {
+    ServiceSpec { command: vec![program.into()], replicas: Replicas::Count(copies), ..ServiceSpec::default() }
+}
+
+pub fn container(program: &str, copies: u32) -> ServiceSpec {
+    ServiceSpec { container: Some(ContainerSpec::new(Image { name: "box".into(), digest: None }).into()), ..spec(program, copies) }
+}
+
+pub fn copy(at_ms: u64) -> CopyRecord {
+    CopyRecord { snapshot: format!("{at_ms:016x}{:048}", 0), at_ms, bytes: 5, is_proved: true, facts: None }
+}
+
+impl Cluster {
+    /// A cluster of this many nodes, n1 to nN, each with 1 GiB and two cores.
+    pub fn new(nodes: u64) -> Cluster {
+        let state = State::genesis(ClusterId(1), "c".into(), vec![], joiner(1, 1 << 30), 1_000);
+        let now = Now { mono: 100_000, wall: 1_000_000 };
+        let mut cluster = Cluster {
+            state,
+            index: 1,
+            now,
+            observed: Observed::new(now.mono),
+            has_provider: false,
+            files: vec![],
+            clock: ClusterClock::new(1, 1_000, 0),
+        };
+        for id in 2..=nodes {
+            cluster.add(id);
+        }
+        cluster
+    }
+
+    pub fn add(&mut self, id: u64) {
+        let mut record = self.state.nodes[&NodeId(1)].clone();
+        let Joiner { id, name, address, public_key, .. } = joiner(id, 1 << 30);
+        (record.id, record.name, record.address, record.public_key, record.member, record.seated) =
+            (id, name, address, public_key, None, false);
+        self.state.nodes.insert(id, record);
+    }
+
+    pub fn label(&mut self, node: u64, key: &str, value: &str) {
+        self.state.nodes.get_mut(&NodeId(node)).expect("the node exists").labels.insert(key.into(), value.into());
+    }
+
+    pub fn apply(&mut self, command: Command) -> Outcome {
+        self.index += 1;
+        let proposal = Proposal { stamp_ms: self.now.wall, term: 1, request: None, command, fence: None };
+        let outcome = self.state.apply(self.index, 1, proposal).1;
+        self.clock.applied(self.index, self.state.stamp_ms, self.now.mono);
+        outcome
+    }
+
+    /// Declares a service, and makes the copies for which it would wait.
+    pub fn set(&mut self, name: &str, spec: ServiceSpec) {
+        let outcome = self.apply(Command::ServiceSet { name: name.into(), spec: Box::new(spec) });
+        assert_eq!(outcome, Outcome::Done);
+        while !self.state.awaited_volumes().is_empty() {
+            let (repository, _) = self.state.repositories().find(|(_, copies)| copies.is_due).expect("an awaited copy is due");
+            self.apply(Command::Volume(VolumeChange::Copied { repository, copy: copy(self.state.stamp_ms) }));
+        }
+    }
+
+    fn with_plan_input<T>(&self, f: impl Fn(&PlanInput) -> T) -> T {
+        f(&PlanInput {
+            state: &self.state,
+            membership: &Membership { voters: vec![MemberId(1)], learners: vec![], outgoing: vec![], pending: true },
+            observed: &self.observed,
+            me: NodeId(1),
+            now: self.now,
+            clock: &self.clock,
+            lost_after_ms: 5_000,
+            swap_after_ms: 60_000,
+            join_expires_ms: 600_000,
+            older_programs_ms: 3_600_000,
+            has_provider: self.has_provider,
+            authority: None,
+            order_waits_ms: ORDER_WAITS_MS,
+            caught_up: &|_| true,
+        })
+    }
+
+    pub fn unplaced(&self) -> Unplaced {
+        self.with_plan_input(plan::unplaced)
+    }
+
+    pub fn notes(&self) -> Vec<String> {
+        self.with_plan_input(plan::copies_notes)
+    }
+
+    pub fn problems(&self) -> Vec<String> {
+        let problems = self.with_plan_input(|input| plan::problems(input, &plan::unplaced(input)));
+        problems.into_iter().map(|problem| problem.to_string()).collect()
+    }
+
+    /// Runs the plan once. Applies its commands about services and tasks, and returns them.
+    pub fn plan(&mut self) -> Vec<Command> {
+        self.observed.watch(&self.state, self.now.mono);
+        self.answer_about_paths();
+        let is_tested = |c: &Command| !matches!(c, Command::NodeState { .. } | Command::MemberAssign(_));
+        let decisions =
+            self.with_plan_input(plan::decide).into_iter().filter_map(|d| if let Decision::Propose(c) = d { Some(c) } else { None });
+        let commands: Vec<Command> = decisions.filter(is_tested).collect();
+        for command in commands.clone() {
+            self.observed.proposed(&command, self.now.mono);
+            let outcome = self.apply(command.clone());
+            assert_eq!(outcome, Outcome::Done, "the state refused a planned command: {command:?}");
+        }
+        commands.into_iter().filter(|command| !matches!(command, Command::Volume(VolumeChange::Waited(_)))).collect()
+    }
+
+    fn answer_about_paths(&mut self) {
+        let specs = self.state.services.values().flat_map(|service| service.specs.values());
+        if specs.flat_map(ServiceSpec::host_paths).next().is_none() {
+            return;
+        }
+        for call in self.calls() {
+            let Call::LookAtPaths { node, paths } = call else { continue };
+            let filled = paths.iter().filter(|path| self.files.contains(&(node.0, path.as_str()))).cloned().collect();
+            self.observed.host_paths.set(node, paths, Some(filled), self.now.mono);
+        }
+    }
+
+    /// The calls that the plan wants to make, except `Call::Test`.
+    pub fn calls(&self) -> Vec<Call> {
+        self.with_plan_input(plan::decide)
+            .into_iter()
+            .filter_map(|d| if let Decision::Call(call) = d { Some(call) } else { None })
+            .filter(|call| !matches!(call, Call::Test { .. }))
+            .collect()
+    }
+
+    /// Simulates the task's node reporting the task's state.
+    pub fn report(&mut self, number: TaskNumber, state: TaskState, restarts: u32, error: &str) {
+        let Some(node) = self.state.tasks.get(&number).map(|t| t.node) else { return };
+        let exit = (!error.is_empty()).then_some(Exit::Code(1));
+        let task = &self.state.tasks[&number];
+        // A process stays connected as it was started.
+        let attachment = if task.seen.pid == 0 { task.address.map(|_| Attachment::Routed) } else { task.seen.attachment };
+        let seen = TaskSeen { state, exit, attachment, error: error.into(), restarts, pid: 1, ..TaskSeen::pending(number) };
+        self.apply(Command::TaskSeen { node, tasks: vec![seen] });
+    }
+
+    /// Simulates a report that differs from the last one.
+    pub fn report_change(&mut self, number: TaskNumber, change: impl FnOnce(&mut TaskSeen)) {
+        let TaskRecord { node, mut seen, .. } = self.state.tasks[&number].clone();
+        change(&mut seen);
+        self.apply(Command::TaskSeen { node, tasks: self.state.news_of(node, &[seen]) });
+    }
+
+    /// Declares a service, and settles.
+    pub fn run(&mut self, name: &str, spec: ServiceSpec) {
+        self.set(name, spec);
+        self.settle();
+    }
+
+    /// Loses a node for so long that its tasks move.
+    pub fn lose(&mut self, node: NodeId) {
+        self.mark_lost(node.0);
+        self.advance(6_000);
+        self.settle();
+    }
+
+    /// The service's newest wanted task.
+    pub fn newest(&self, name: &str) -> TaskRecord {
+        self.state.tasks_of(name).filter(|task| task.wanted).last().expect("the service has a task").clone()
+    }
+
+    /// Simulates the nodes that are not lost. They report wanted tasks as running and all other tasks as ended. A wanted task whose program
+    /// is called `broken` is reported as failing.
+    pub fn run_orders(&mut self) {
+        let here = |t: &&TaskRecord| self.state.nodes.get(&t.node).is_some_and(|n| n.state != NodeState::Lost);
+        let tasks: Vec<TaskRecord> = self.state.tasks.values().filter(here).cloned().collect();
+        for task in tasks {
+            let spec = self.state.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
+            let broken = spec.is_some_and(|s| s.command[0] == "broken");
+            match (task.wanted, broken) {
+                (false, _) => self.report(task.number, TaskState::Exited, 0, ""),
+                (true, true) => self.report(task.number, TaskState::Starting, 5, "exit code 1"),
+                (true, false) => self.report(task.number, TaskState::Running, 0, ""),
+            }
+        }
+    }
+
+    /// Resets the leader's clock to the time stamp of the newest log entry, as the leader does after `ClockSetBack`.
+    pub fn forget_clock(&mut self) {
+        self.clock = ClusterClock::new(self.index, self.state.stamp_ms, self.now.mono);
+    }
+
+    /// Repeats `plan` and `run_orders` until the plan proposes nothing more. Panics after 60 rounds.
+    pub fn settle(&mut self) {
+        for _ in 0..60 {
+            self.run_orders();
+            if self.plan().is_empty() {
+                return;
+            }
+        }
+        panic!("after 60 rounds, the plan still proposes commands: {:?}", self.state.tasks);
+    }
+
+    /// Marks a node as lost from now on.
+    pub fn mark_lost(&mut self, node: u64) {
+        self.apply(Command::NodeState { node: NodeId(node), state: NodeState::Lost, reason: "silent".into() });
+    }
+
+    pub fn advance(&mut self, ms: u64) {
+        self.now = Now { mono: self.now.mono + ms, wall: self.now.wall + ms };
+        for node in self.state.nodes.values().filter(|n| n.state != NodeState::Lost) {
+            self.observed.hear(node.id, self.now.mono);
+        }
+    }
+
+    /// Simulates a change of leader. The new leader's clock is ahead by `ahead_ms`.
+    pub fn change_leader(&mut self, ahead_ms: u64) {
+        self.now.wall += ahead_ms;
+        self.observed = Observed::new(self.now.mono);
+    }
+
+    pub fn service(&self, name: &str) -> &ServiceRecord {
+        &self.state.services[name]
+    }
+
+    /// The service's wanted tasks as `node:program`, sorted by task number.
+    pub fn tasks(&self, name: &str) -> Vec<String> {
+        let program = |t: &TaskRecord| self.state.services[name].specs[&t.version].command[0].clone();
+        self.state.tasks_of(name).filter(|t| t.wanted).map(|t| format!("{}:{}", t.node.0, program(t))).collect()
+    }
+
+    /// The number of the service's wanted tasks on each node, n1 first.
+    pub fn spread(&self, name: &str) -> Vec<usize> {
+        let on = |node: NodeId| self.state.tasks_of(name).filter(|t| t.wanted && t.node == node).count();
+        self.state.nodes.keys().map(|node| on(*node)).collect()
+    }
+}

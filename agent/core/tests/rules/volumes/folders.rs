@@ -1,0 +1,157 @@
+//! Folders that several services see: those beside cluster.js, and those of a node.
+
+use crate::{
+    services::{
+        hand_over::{fetch_next, order, wanted},
+        order::declare,
+    },
+    support::cluster::Cluster,
+    volumes::placement::with,
+};
+use disco_core::logic::{plan, state::Outcome};
+use disco_model::{
+    base::digest::Digest,
+    command::Command,
+    projects::{project::Project, script::Declaration},
+    services::{
+        container::{Agreement, LocalFiles, Mount, MountSource, Packed},
+        task::TaskState,
+    },
+    volumes::local_files::{FileList, Found},
+};
+
+const FIRST: Project = Project::FIRST;
+
+/// What `disco` has sent for each folder: its content, the checkout that gave it its times, and whether the user has agreed to a loss.
+#[derive(Clone, Copy, Default)]
+struct Sent {
+    content: u8,
+    checkout: u8,
+    overwrite: bool,
+}
+
+/// Reads services like `a=./data b=/mnt:ro,./data`, as the leader would.
+fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
+    let (mut declaration, mut list) = (Declaration::default(), FileList::default());
+    for (name, mounts) in services.split(' ').filter_map(|service| service.split_once('=')) {
+        let mut spec = with("a", &[]);
+        for mount in mounts.split(',') {
+            let path = mount.trim_end_matches(":ro").to_owned();
+            let layer = Digest::new([sent.content * 16 + sent.checkout; 32]);
+            list.found.insert(path.clone(), Found::Folder(Some(Packed { image: layer, layer })));
+            list.fingerprints.insert(path.clone(), Digest::new([sent.content; 32]));
+            list.overwrite.extend(sent.overwrite.then(|| (path.clone(), Agreement { id: 1, newest_volume: 9 })));
+            let source =
+                if path.starts_with('/') { MountSource::Node(path.clone()) } else { MountSource::Local(LocalFiles::new(path.clone())) };
+            spec.container.as_mut().expect("it has one").mounts.push(Mount::new(source, format!("/in/{path}"), mount.ends_with(":ro")));
+        }
+        declaration.services.insert(name.into(), spec);
+    }
+    list.resolve(&mut declaration.services, Some(&cluster.state.local_volumes(&FIRST)), &Default::default()).expect("nothing is wrong");
+    cluster.state.complete(&FIRST, &mut declaration, true);
+    declaration
+}
+
+fn apply(cluster: &mut Cluster, services: &str, sent: Sent) {
+    let declaration = declaration(cluster, services, sent);
+    assert_eq!(declare(cluster, declaration), Outcome::Done);
+    for task in cluster.state.tasks.clone().values().filter(|task| task.wanted) {
+        fetch_next(cluster, task);
+    }
+    cluster.settle();
+}
+
+fn planned(cluster: &Cluster, services: &str, sent: Sent) -> String {
+    plan::changes(&cluster.state, &FIRST, &declaration(cluster, services, sent), &Default::default(), false)
+        .into_iter()
+        .map(|change| change.detail())
+        .collect()
+}
+
+#[test]
+fn services_with_overlapping_folders_get_one_node() {
+    for (services, nodes) in [
+        ("a=./data/media b=./data c=./data/x:ro", 1),
+        ("a=/mnt/media/tv b=/mnt/media/films c=/mnt/media:ro", 1),
+        ("a=./one b=./other c=./one,./other", 1),
+        ("a=/mnt/one b=/mnt/other c=/:ro", 3),
+    ] {
+        let mut cluster = Cluster::new(3);
+        apply(&mut cluster, services, Sent::default());
+        let used: std::collections::BTreeSet<_> = ["a", "b", "c"].map(|name| wanted(&cluster, name)[0].node).into();
+        assert_eq!(used.len(), nodes, "{services}");
+        assert_eq!(planned(&cluster, services, Sent::default()), "");
+    }
+}
+
+#[test]
+fn the_plan_says_so_if_folders_of_different_nodes_overlap() {
+    let mut cluster = Cluster::new(2);
+    apply(&mut cluster, "a=/mnt/tv b=/srv", Sent::default());
+    let plan = planned(&cluster, "a=/mnt/tv b=/srv,/mnt:ro", Sent::default());
+    assert!(plan.contains("it does not see what a writes to /mnt/tv"), "{plan}");
+}
+
+#[test]
+fn only_an_edit_restarts_a_service_and_an_agreement_holds_for_one_content() {
+    let (mut cluster, services) = (Cluster::new(1), "a=./data,./site:ro");
+    let overwrites = |cluster: &Cluster| {
+        cluster.service("a").spec().container.as_ref().is_some_and(|c| c.mounts[0].part().is_some_and(|part| part.overwrite.is_some()))
+    };
+    apply(&mut cluster, services, Sent::default());
+    for (content, checkout, overwrite, restarts, may_overwrite) in [
+        (0, 1, false, false, false),
+        (1, 1, false, true, false),
+        (1, 1, true, true, true),
+        (1, 2, false, false, true),
+        (0, 2, false, true, false),
+    ] {
+        let before = wanted(&cluster, "a")[0].number;
+        apply(&mut cluster, services, Sent { content, checkout, overwrite });
+        assert_eq!(
+            (wanted(&cluster, "a")[0].number != before, overwrites(&cluster)),
+            (restarts, may_overwrite),
+            "{content} {checkout} {overwrite}"
+        );
+    }
+}
+
+#[test]
+fn a_volume_is_copied_into_the_one_around_it_after_its_tasks_have_ended() {
+    let mut cluster = Cluster::new(2);
+    apply(&mut cluster, "b=./data/media c=./data/media:ro", Sent::default());
+    let (b, c) = (wanted(&cluster, "b")[0].clone(), wanted(&cluster, "c")[0].clone());
+    let services = "a=./data b=./data/media c=./data/media:ro";
+    let plan = planned(&cluster, services, Sent::default());
+    assert!(plan.contains("its files are copied to /media in the volume `data`"), "{plan}");
+    let declaration = declaration(&cluster, services, Sent::default());
+    assert_eq!(declare(&mut cluster, declaration), Outcome::Done);
+    assert_eq!(cluster.plan(), [Command::TaskStop(b.number), Command::TaskStop(c.number)]);
+    cluster.report(b.number, TaskState::Exited, 0, "");
+    cluster.plan();
+    assert!(cluster.state.tasks.values().all(|task| !task.wanted), "`c` still has the old volume");
+    cluster.report(c.number, TaskState::Exited, 0, "");
+    cluster.plan();
+    for name in ["a", "b", "c"] {
+        let task = wanted(&cluster, name)[0].clone();
+        let merges: Vec<_> = order(&cluster, &task).merges.into_iter().map(|merge| (merge.from, merge.below)).collect();
+        assert_eq!((task.node, merges), (b.node, vec![("data_media".into(), "media".into())]));
+    }
+    cluster.settle();
+    assert_eq!(cluster.state.volumes().map(|(name, _)| name).collect::<Vec<_>>(), ["data"]);
+    assert_eq!(cluster.state.given_up_volumes().count(), 1, "its data stays for a while");
+
+    // The files stay where they are when nothing mounts the outer folder any more.
+    apply(&mut cluster, "b=./data/media", Sent::default());
+    assert_eq!(cluster.service("b").spec().data().collect::<Vec<_>>(), ["data"]);
+}
+
+#[test]
+fn volumes_on_different_nodes_are_not_merged() {
+    let mut cluster = Cluster::new(2);
+    apply(&mut cluster, "a=./data/films b=./data/tv", Sent::default());
+    let declaration = declaration(&cluster, "a=./data/films b=./data/tv c=./data", Sent::default());
+    let why = cluster.state.check_together(&FIRST, &declaration).expect_err("they are apart");
+    assert!(why.contains("`disco volume move data_tv n1`"), "{why}");
+    assert!(matches!(declare(&mut cluster, declaration), Outcome::Refused { .. }));
+}

@@ -1,0 +1,14 @@
+//! Volumes: their data, disks, backups, restores and moves.
+
+pub mod content;
+pub mod copies;
+pub mod copy_history;
+pub mod copy_history_property;
+pub mod disks;
+pub mod folders;
+pub mod moves;
+pub mod on_loss;
+pub mod placement;
+pub mod retention;
+pub mod sizes;
+pub mod update_copies;

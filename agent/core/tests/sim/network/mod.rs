@@ -1,0 +1,5 @@
+//! The network: addresses, links, ports, public names and certificates.
+
+pub mod addresses;
+pub mod authority;
+pub mod service_links;

@@ -1,0 +1,227 @@
+//! Makes random changes to services, as users would, and checks the services once the cluster is at rest.
+//!
+//! When the cluster is at rest, exactly the declared copies must run. A missing copy is acceptable only if no node has room for it. To
+//! check this independently, this file computes the free room on the nodes from the state, without using the leader's planning code.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more.
+
+use crate::{counts::Count, rng::Rng, world::World};
+use disco_core::logic::{replica::Replica, state::State};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::{
+        node::{NodeRecord, NodeState},
+        settings::{BelowMin, SettingsChange},
+    },
+    command::{Command, ProjectChange},
+    io::Input,
+    projects::project::Project,
+    query::Op,
+    services::{
+        service::{Replicas, ServiceSpec, single_of},
+        service_record::{Rollout, ServiceRecord},
+        task::{TaskNumber, TaskRecord, TaskState},
+    },
+};
+
+/// The maximum number of placed tasks in one history. If there are more, the leader is probably placing and stopping tasks in a loop.
+const TASKS_PLACED_MAX: u64 = 500;
+const NAMES: [&str; 3] = ["web", "db", "all"];
+
+/// The node and version of each task. Used to check that no task moves.
+pub type Placement = Vec<(TaskNumber, NodeId, u64)>;
+
+impl World {
+    /// Makes a random change to the services, as a user would.
+    pub fn whim(&mut self) {
+        let hosts = self.hosts();
+        let host = self.rng.pick(&hosts).copied().unwrap_or_default();
+        let node = self.machines[host].identity.node.to_string();
+        let name = self.rng.pick(&NAMES).expect("not empty").to_string();
+        if self.options.links && self.options.containers {
+            self.change_link();
+        }
+        let changes = self.change_volumes();
+        if !changes.is_empty() {
+            return self.workload.admin.todo.extend(changes.into_iter().map(|change| Op::Command(Command::Volume(change))));
+        }
+        let op = match self.rng.below(13) {
+            0 | 1 => Op::Command(Command::ServiceScale { name, replicas: self.rng.below(6) as u32 }),
+            2 => Op::Command(Command::ServiceRestart(name)),
+            3 => Op::Command(Command::ServiceRollback(name)),
+            4 => Op::Command(Command::ModulesRollback),
+            5 => Op::NodeDrain { node, drain: true },
+            6 => Op::NodeDrain { node, drain: false },
+            12 => Op::Command(Command::ServiceRun(name)),
+            7 => return self.reload_script(),
+            8 => return self.ask_script(),
+            9 => Op::Command(Command::Configure(SettingsChange {
+                min_nodes: Some(self.rng.between(1, 4) as u32),
+                below_min: self.rng.pick(&[BelowMin::Stop, BelowMin::Pause, BelowMin::Keep]).copied(),
+                ..SettingsChange::default()
+            })),
+            _ => Op::Command(Command::ModulesPut(self.write_modules(true, &Project::FIRST))),
+        };
+        self.workload.admin.todo.push_back(op);
+    }
+
+    /// Sends SIGHUP (`ReloadScript`) to the leader, or to any node if no node leads.
+    fn reload_script(&mut self) {
+        let to = self.leader().or_else(|| self.any_host());
+        if let Some(host) = to {
+            self.counts.add(Count::ScriptReloads);
+            self.input(host, Input::ReloadScript);
+        }
+    }
+
+    /// Applies the final modules, which give every service a new version with a working program. Also stops draining any nodes.
+    pub fn settle_services(&mut self) {
+        if self.options.services {
+            self.set_secrets();
+            self.apply_last();
+            for host in self.hosts() {
+                let node = self.machines[host].identity.node.to_string();
+                self.workload.admin.todo.push_back(Op::NodeDrain { node, drain: false });
+            }
+        }
+    }
+
+    pub fn placement(&self, replica: &Replica) -> Placement {
+        replica.state().tasks.values().map(|task| (task.number, task.node, task.version)).collect()
+    }
+
+    /// The first difference between the declared tasks and those that run, and the number of services for which no node has room.
+    pub fn missing_tasks(&self, state: &State) -> (Option<String>, u64) {
+        let mut blocked = 0;
+        (self.find_missing(state, &mut blocked), blocked)
+    }
+
+    fn find_missing(&self, state: &State, blocked: &mut u64) -> Option<String> {
+        if !self.options.services {
+            return None;
+        }
+        let placed = self.counts.of(Count::TasksPlaced);
+        assert!(
+            placed < TASKS_PLACED_MAX.max(30 * u64::from(self.options.nodes_max)),
+            "violation: {placed} tasks were placed in one history"
+        );
+        if let Some(missing) = self.missing_modules(state) {
+            return Some(missing);
+        }
+        for service in state.services.values().filter(|service| service.spec().schedule.is_none()) {
+            // A service created by `disco run` must be removed when its program ends.
+            let remains = single_of(&service.name).map(|_| format!("service {} is not removed", service.name));
+            match remains.or_else(|| missing_of(state, service)) {
+                Some(_) if is_blocked(state, service) => *blocked += 1,
+                Some(missing) => return Some(missing),
+                None => {}
+            }
+        }
+        if let Some(task) = state.tasks.values().find(|t| !t.wanted) {
+            return Some(format!("task {} is not forgotten: {task:?}", task.number.0));
+        }
+        for node in state.nodes.values() {
+            let host = self.host_of(node.id)?;
+            let wanted: Vec<TaskNumber> =
+                state.tasks.values().filter(|t| t.node == node.id && !t.seen.state.ended()).map(|t| t.number).collect();
+            let there: Vec<TaskNumber> = self.machines[host].runtime.running.keys().copied().collect();
+            if let Some(number) = self.machines[host].runtime.paused.first() {
+                return Some(format!("task {} on n{host} is paused", number.0));
+            }
+            if wanted != there {
+                return Some(format!("n{host} runs {there:?}, not {wanted:?}"));
+            }
+        }
+        self.missing_links(state)
+            .or_else(|| self.missing_network(state))
+            .or_else(|| self.leader().and_then(|leader| self.missing_secrets(state, leader)))
+    }
+}
+
+fn missing_of(state: &State, service: &ServiceRecord) -> Option<String> {
+    let up = |state| state == TaskState::Running;
+    let running = state.tasks_of(&service.name).filter(|t| t.wanted && up(t.seen.state)).count();
+    let desired = desired(state, service);
+    let newest = state.tasks_of(&service.name).all(|t| t.version == service.version);
+    (running != desired || !newest || service.roll != Rollout::Done).then(|| {
+        format!("service {} runs {running} of {desired} (all of version {}: {newest}), {:?}", service.name, service.version, service.roll)
+    })
+}
+
+fn desired(state: &State, service: &ServiceRecord) -> usize {
+    match (service.spec().replicas, service.replicas_by_hand) {
+        (Replicas::EveryNode, _) => state.nodes.values().filter(|n| takes(n, service.spec())).count(),
+        (Replicas::Count(declared), by_hand) => by_hand.unwrap_or(declared) as usize,
+        (Replicas::Range(range), by_hand) => by_hand.or(service.replicas_for_load).unwrap_or(range.min) as usize,
+    }
+}
+
+fn takes(node: &NodeRecord, spec: &ServiceSpec) -> bool {
+    node.state == NodeState::Ready && spec.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
+}
+
+/// Whether the service has a valid reason for having too few new copies: no node has room for another copy, and stopping an old copy would
+/// not make room.
+fn is_blocked(state: &State, service: &ServiceRecord) -> bool {
+    let has_room = |without| state.nodes.values().any(|node| suits(state, service, node, without));
+    let is_right = |task: &TaskRecord| match task.version == service.version {
+        true => task.seen.state == TaskState::Running,
+        false => !has_room(Some(task.number)),
+    };
+    let steady = state.tasks_of(&service.name).all(|task| task.wanted && is_right(task));
+    let too_many = state.tasks_of(&service.name).count() > desired(state, service);
+    steady && !too_many && service.spec().replicas != Replicas::EveryNode && !has_room(None)
+}
+
+/// Whether this node has room for one more copy of the service. The task `without` is treated as if it had ended.
+pub fn suits(state: &State, service: &ServiceRecord, node: &NodeRecord, without: Option<TaskNumber>) -> bool {
+    let spec = service.spec();
+    let tasks = || state.tasks.values().filter(|task| task.node == node.id && Some(task.number) != without);
+    let specs = || tasks().filter_map(|task| state.services.get(&task.service)?.specs.get(&task.version));
+    let memory: u64 = specs().filter_map(|s| s.memory).sum();
+    let cpus: u64 = specs().filter_map(|s| s.cpus_milli).map(u64::from).sum();
+    let fits =
+        memory + spec.memory.unwrap_or(0) <= node.memory && cpus + u64::from(spec.cpus_milli.unwrap_or(0)) <= u64::from(node.cpus) * 1000;
+    takes(node, spec) && fits && has_volumes_for(state, service, node)
+}
+
+/// Whether the service's volumes allow it to run on this node. Each volume must be on this node or not exist yet. In addition, if another
+/// service has stopped declaring one of the volumes, all of that service's old tasks must have released the volume.
+fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) -> bool {
+    let needs = |name: &str| service.spec().data().any(|needed| needed == name);
+    let keeps = |task: &TaskRecord| {
+        let Some(user) = state.services.get(&task.service) else { return false };
+        let given_up = |name: &str| needs(name) && !user.spec().data().any(|declared| declared == name);
+        task.node == node.id && user.name != service.name && user.specs.get(&task.version).is_some_and(|spec| spec.data().any(given_up))
+    };
+    let lacks_disk = |name: &str| state.declared_disk(name).is_some() && state.instance_of(node.id).is_none();
+    let is_elsewhere = |name: &str| lacks_disk(name) || state.volume(name).is_some_and(|volume| volume.node != node.id);
+    !service.spec().data().any(is_elsewhere) && !state.tasks.values().any(keeps)
+}
+
+/// Whether this is a random change that the cluster is allowed to refuse, for example because the service does not exist.
+pub fn is_whim(op: &Op) -> bool {
+    use ProjectChange::{Links, ModulesRollback, Remove};
+    matches!(
+        op,
+        Op::NodeDrain { .. }
+            | Op::Command(Command::ServiceScale { .. })
+            | Op::Command(Command::ServiceRestart(_))
+            | Op::Command(Command::ServiceRollback(_))
+            | Op::Command(Command::ServiceRun(_))
+            | Op::Command(Command::ModulesRollback)
+            | Op::Command(Command::Volume(_))
+    ) || matches!(op, Op::Command(Command::Project { change: ModulesRollback | Remove | Links { .. }, .. }))
+}
+
+/// A random number of copies.
+pub fn copies(rng: &mut Rng) -> u64 {
+    rng.between(0, 5)
+}
+
+/// Whether the task's node has fetched the image of a version of the service that has been superseded since.
+pub fn is_ready_for_older(state: &State, number: TaskNumber) -> bool {
+    let task = &state.tasks[&number];
+    task.seen.ready_for.is_some_and(|version| version < state.services[&task.service].version)
+}

@@ -1,0 +1,10 @@
+//! Services and their tasks: images, placement, health and updates.
+
+pub mod changes;
+pub mod containers;
+pub mod health;
+pub mod moves;
+pub mod own_files;
+pub mod schedules;
+pub mod sleep;
+pub mod tasks;

@@ -1,0 +1,162 @@
+//! Facts that programs decide on: a stable code with named fields.
+//!
+//! Problems, task notes, plan lines and refusals are enums, declared with `coded!`. [`Coded`] is the form in which they leave the node: a
+//! reader skips the codes and fields that it does not know, so a later release can add both. `docs/json.md` lists them all. The sentence for
+//! people is not part of it, and may change.
+
+use alloc::{string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The code of whatever has no code of its own, because an earlier release has reported it.
+pub const OTHER: &str = "other";
+
+/// The codes of an enum, each with the names of its fields.
+pub type Codes = &'static [(&'static str, &'static [&'static str])];
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Coded {
+    #[n(0)]
+    pub code: String,
+    #[n(1)]
+    pub fields: Vec<(String, Value)>,
+}
+
+impl Coded {
+    pub fn new(code: &str) -> Coded {
+        Coded { code: code.into(), fields: Vec::new() }
+    }
+
+    /// Adds a field.
+    pub fn with(mut self, name: &str, field: &dyn Field) -> Coded {
+        self.fields.push((name.into(), field.value()));
+        self
+    }
+
+    /// A missing field counts as [`Value::Unknown`].
+    pub fn field(&self, name: &str) -> &Value {
+        self.fields.iter().find(|(known, _)| known == name).map_or(&Value::Unknown, |(_, value)| value)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Value {
+    #[n(0)]
+    Unknown,
+    #[n(1)]
+    Text(#[n(0)] String),
+    #[n(2)]
+    Number(#[n(0)] i64),
+    #[n(3)]
+    Flag(#[n(0)] bool),
+    #[n(4)]
+    Texts(#[n(0)] Vec<String>),
+}
+
+/// A type that a field may have.
+pub trait Field {
+    fn value(&self) -> Value;
+
+    /// `None`: the value has another type.
+    fn read(value: &Value) -> Option<Self>
+    where
+        Self: Sized;
+}
+
+macro_rules! fields {
+    ($($type:ty: $variant:ident),*) => {$(
+        impl Field for $type {
+            fn value(&self) -> Value {
+                Value::$variant(Clone::clone(self))
+            }
+
+            fn read(value: &Value) -> Option<Self> {
+                if let Value::$variant(inner) = value { Some(Clone::clone(inner)) } else { None }
+            }
+        }
+    )*};
+}
+fields!(String: Text, i64: Number, bool: Flag, Vec<String>: Texts);
+
+macro_rules! numbers {
+    ($($type:ty),*) => {$(
+        impl Field for $type {
+            fn value(&self) -> Value {
+                Value::Number(i128::try_from(*self).map_or(i64::MAX, |number| number.min(i64::MAX.into()) as i64))
+            }
+
+            fn read(value: &Value) -> Option<Self> {
+                i64::read(value)?.try_into().ok()
+            }
+        }
+    )*};
+}
+numbers!(u16, u32, u64, usize, i32);
+
+impl<T: Field> Field for Option<T> {
+    fn value(&self) -> Value {
+        self.as_ref().map_or(Value::Unknown, T::value)
+    }
+
+    fn read(value: &Value) -> Option<Self> {
+        if *value == Value::Unknown { Some(None) } else { T::read(value).map(Some) }
+    }
+}
+
+/// Declares an enum whose variants have the form `Variant = "code" { field: Type }`. Released codes and names of fields must not change.
+macro_rules! coded {
+    (
+        $(#[$attribute:meta])*
+        pub enum $name:ident {
+            $($(#[$of_variant:meta])* $variant:ident = $code:literal $({ $($(#[$of_field:meta])* $field:ident: $type:ty),* })?,)*
+        }
+    ) => {
+        $(#[$attribute])*
+        pub enum $name {
+            $($(#[$of_variant])* $variant $({ $($(#[$of_field])* $field: $type),* })?,)*
+        }
+
+        impl $name {
+            pub const CODES: $crate::base::codes::Codes = &[$(($code, &[$($(stringify!($field)),*)?])),*];
+
+            pub fn coded(&self) -> $crate::base::codes::Coded {
+                match self {
+                    $($name::$variant $({ $($field),* })? => $crate::base::codes::Coded::new($code)$($(.with(stringify!($field), $field))*)?,)*
+                }
+            }
+
+            /// `None`: this build does not know the code, or a field is missing.
+            pub fn read(coded: &$crate::base::codes::Coded) -> Option<$name> {
+                Some(match coded.code.as_str() {
+                    $($code => $name::$variant $({ $($field: $crate::base::codes::Field::read(coded.field(stringify!($field)))?),* })?,)*
+                    _ => return None,
+                })
+            }
+        }
+    };
+}
+pub(crate) use coded;
+
+#[cfg(test)]
+mod tests {
+    #![allow(unreachable_pub, reason = "the macro makes public items")]
+
+    use super::*;
+
+    coded! {
+        #[derive(Debug, PartialEq)]
+        pub enum Sample {
+            Plain = "plain",
+            Full = "full" { name: String, max: u32, why: Option<String> },
+        }
+    }
+
+    #[test]
+    fn a_reader_skips_what_a_later_release_has_added() {
+        let full = Sample::Full { name: "web".into(), max: 3, why: None };
+        assert_eq!(Sample::CODES[1], ("full", ["name", "max", "why"].as_slice()));
+        assert_eq!(Sample::read(&full.coded().with("later", &true)), Some(full));
+        assert_eq!(Sample::read(&Sample::Plain.coded()), Some(Sample::Plain));
+        assert_eq!(Sample::read(&Coded::new("later")), None);
+        assert_eq!(Sample::read(&Coded::new("full")), None, "its fields are missing");
+    }
+}

@@ -1,0 +1,13 @@
+//! What the types of all subjects are made of: ids, limits, units, and the encoding.
+
+pub mod address_range;
+pub mod codec;
+pub mod codes;
+pub mod digest;
+pub mod duration;
+pub mod error_chain;
+pub(super) mod exit;
+pub mod ids;
+pub mod limits;
+pub mod spelling;
+pub mod units;

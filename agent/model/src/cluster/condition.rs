@@ -1,0 +1,140 @@
+//! What a node finds when it tests itself. The leader keeps these in memory only, because a node with a full disk must be able to say so.
+
+use crate::{problem::Problem, services::runner::Resident};
+use alloc::string::String;
+use minicbor::{Decode, Encode};
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Condition {
+    /// See `limits::DISK_FULL_PERCENT`.
+    #[n(0)]
+    DiskFull {
+        #[n(0)]
+        disk: NodeDisk,
+        #[n(1)]
+        free: u64,
+        #[n(2)]
+        lacks_inodes: bool,
+    },
+    /// The disk is read-only, or does not answer.
+    #[n(1)]
+    DiskFails {
+        #[n(0)]
+        disk: NodeDisk,
+        #[n(1)]
+        why: String,
+    },
+    /// The process hangs, or cannot be started.
+    #[n(2)]
+    ProcessFails {
+        #[n(0)]
+        role: Resident,
+        #[n(1)]
+        why: String,
+    },
+    /// A port for visitors cannot be opened.
+    #[n(3)]
+    PortClosed(#[n(0)] String),
+    /// The daemon runs without its Raft data.
+    #[n(4)]
+    StoreDamaged(#[n(0)] String),
+    /// The node has deleted what it may delete by itself, and needs more room. The number counts its attempts, so that the leader can tell
+    /// a new measurement from an old one.
+    #[n(5)]
+    RoomWanted(#[n(0)] u64),
+    /// The node has just deleted this many bytes of unused images and layers.
+    #[n(6)]
+    RoomFreed(#[n(0)] u64),
+    /// The machine keeps containers from the network. The text has the command that mends it.
+    #[n(7)]
+    NetworkBlocked(#[n(0)] String),
+}
+
+/// A file system that the node or its tasks write to.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NodeDisk {
+    /// A folder on it, or the full name of the volume that it holds.
+    #[n(0)]
+    pub name: String,
+    /// It holds the data dir or the files of tasks.
+    #[n(1)]
+    pub is_system: bool,
+}
+
+/// The result of testing one file system.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct DiskState {
+    #[n(0)]
+    pub disk: NodeDisk,
+    /// The same for all folders of one file system.
+    #[n(1)]
+    pub device: u64,
+    /// Bytes that an ordinary user can still write.
+    #[n(2)]
+    pub free: u64,
+    /// As in `df`, for bytes or for inodes.
+    #[n(3)]
+    pub used_percent: u8,
+    /// Why it takes no writes.
+    #[n(4)]
+    pub failure: Option<String>,
+    /// A greater part of its inodes is used than of its bytes.
+    #[n(5)]
+    pub lacks_inodes: bool,
+}
+
+/// How the cluster makes room on a node's disk, in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum RoomStep {
+    /// Only an event: see [`Condition::RoomFreed`].
+    #[n(0)]
+    Freed(#[n(0)] u64),
+    /// Forgets the oldest version that has images of its own.
+    #[n(1)]
+    Version,
+    /// Deletes the oldest copies of a volume that the node keeps.
+    #[n(2)]
+    Copies,
+}
+
+impl Condition {
+    /// Whether no task can start on the node.
+    pub fn stops_tasks(&self) -> bool {
+        matches!(
+            self,
+            Condition::DiskFails { disk: NodeDisk { is_system: true, .. }, .. } | Condition::ProcessFails { role: Resident::Runner, .. }
+        )
+    }
+
+    /// Whether new tasks should prefer other nodes.
+    pub fn is_system_disk_full(&self) -> bool {
+        matches!(self, Condition::DiskFull { disk: NodeDisk { is_system: true, .. }, .. })
+    }
+
+    /// The texts in it, which a leader must bound.
+    pub fn texts(&mut self) -> impl Iterator<Item = &mut String> {
+        let (first, second) = match self {
+            Condition::DiskFull { disk, .. } => (Some(&mut disk.name), None),
+            Condition::DiskFails { disk, why } => (Some(&mut disk.name), Some(why)),
+            Condition::ProcessFails { why, .. }
+            | Condition::PortClosed(why)
+            | Condition::StoreDamaged(why)
+            | Condition::NetworkBlocked(why) => (Some(why), None),
+            Condition::RoomWanted(_) | Condition::RoomFreed(_) => (None, None),
+        };
+        first.into_iter().chain(second)
+    }
+
+    pub fn problem(self, node: String) -> Option<Problem> {
+        Some(match self {
+            Condition::DiskFull { disk, lacks_inodes: true, .. } => Problem::NodeInodesFull { node, disk: disk.name },
+            Condition::DiskFull { disk, free, .. } => Problem::NodeDiskFull { node, free, disk: Some(disk.name) },
+            Condition::DiskFails { disk, why } => Problem::NodeDiskFails { node, disk: disk.name, why },
+            Condition::ProcessFails { role, why } => Problem::NodeProcessFails { node, process: role.name().into(), why },
+            Condition::PortClosed(why) => Problem::NodePortClosed { node, why },
+            Condition::StoreDamaged(why) => Problem::NodeStoreDamaged { node, why },
+            Condition::NetworkBlocked(why) => Problem::NodeNetworkFails { node, why },
+            Condition::RoomWanted(_) | Condition::RoomFreed(_) => return None,
+        })
+    }
+}

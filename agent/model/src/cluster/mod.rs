@@ -1,0 +1,15 @@
+//! The cluster itself: its nodes and managers, who may join and administer it, upgrades and recovery.
+
+pub mod admin;
+pub mod authority;
+pub mod condition;
+pub mod joiner;
+pub mod node;
+pub mod notice;
+pub mod program;
+pub mod recovery;
+pub mod seeds;
+pub mod settings;
+pub mod share;
+pub mod state_comparison;
+pub mod token;

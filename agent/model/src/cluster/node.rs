@@ -1,0 +1,196 @@
+//! A node in the replicated state.
+
+use super::{authority::CertificateStatus, share::Offer};
+use crate::base::{
+    ids::{MemberId, NodeId},
+    limits::ADDRESS_BYTES_MAX,
+};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The port for all connections to a node, unless the node's configuration sets another. Machines that a provider creates always use it.
+pub const PORT: u16 = 5080;
+
+/// What the cluster knows about a machine that runs `discod`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NodeRecord {
+    #[n(0)]
+    pub id: NodeId,
+    #[n(1)]
+    pub name: String,
+    /// `host:port` where other nodes reach it.
+    #[n(2)]
+    pub address: String,
+    /// Raw ed25519 public key. Other nodes identify this node by its key.
+    #[cbor(n(3), with = "minicbor::bytes")]
+    pub public_key: Vec<u8>,
+    #[n(4)]
+    pub state: NodeState,
+    /// The node's seat in the Raft group, if it has one or is getting one.
+    #[n(5)]
+    pub member: Option<MemberId>,
+    #[n(6)]
+    pub cpus: u32,
+    /// In bytes.
+    #[n(7)]
+    pub memory: u64,
+    #[n(8)]
+    pub labels: BTreeMap<String, String>,
+    /// The provider's id of the machine, if a provider created it.
+    #[n(9)]
+    pub instance: Option<String>,
+    #[n(10)]
+    pub joined_ms: u64,
+    /// Why the node is lost, as text for the user.
+    #[n(11)]
+    pub reason: String,
+    /// The newest kind of command that the node's build understands.
+    #[n(12)]
+    pub commands_known: u32,
+    /// The role that the node was admitted with.
+    #[n(13)]
+    pub admitted: Role,
+    /// When `state` last changed.
+    #[n(14)]
+    pub since_ms: u64,
+    /// True if the seat `member` has been in the Raft group. After such a seat has left the group, it must not be used again: the node must
+    /// give it up and get a new one.
+    #[n(15)]
+    pub seated: bool,
+    /// An administrator removed the node: it leaves the Raft group first, then the cluster.
+    #[n(16)]
+    pub leaving: bool,
+    /// An administrator drained the node. Whenever the node is alive, its state is `Draining`.
+    #[n(17)]
+    #[cbor(default)]
+    pub drained: bool,
+    /// The role that an administrator chose for the node; `None`: the cluster decides.
+    #[n(18)]
+    pub preference: Option<Role>,
+    /// Reported only while the CA is being replaced.
+    #[n(19)]
+    #[cbor(default)]
+    pub certificate_status: CertificateStatus,
+    /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels. Recorded only once command kind 7 is
+    /// allowed.
+    #[n(20)]
+    pub label_limits: Option<BTreeMap<String, Option<String>>>,
+    /// Set if the node watches a Docker (kind 8).
+    #[n(24)]
+    pub docker: Option<Box<crate::services::docker::DockerSeen>>,
+    /// Its processor, as Rust names it (kind 8).
+    #[n(21)]
+    pub architecture: Option<String>,
+    /// Kind 8.
+    #[n(23)]
+    pub offer: Option<Box<Offer>>,
+}
+
+impl NodeRecord {
+    pub fn offer(&self) -> Offer {
+        self.offer.as_deref().copied().unwrap_or_default()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum NodeState {
+    /// Admitted, but has not reported yet.
+    #[n(0)]
+    Joining,
+    #[n(1)]
+    Ready,
+    #[n(2)]
+    Draining,
+    #[n(3)]
+    Lost,
+}
+
+impl NodeState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            NodeState::Joining => "joining",
+            NodeState::Ready => "ready",
+            NodeState::Draining => "draining",
+            NodeState::Lost => "lost",
+        }
+    }
+}
+
+/// The state shown to users for a node that is ready, but that the leader cannot connect to. It is not a `NodeState` and is not replicated,
+/// because each leader tests its own connections.
+pub const UNREACHABLE: &str = "unreachable";
+
+/// The role that a node is allowed to have. A node that joined with a `Worker` token becomes a voter only if an administrator promotes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Role {
+    #[n(0)]
+    Worker,
+    #[n(1)]
+    Manager,
+}
+
+impl Role {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Role::Worker => "worker",
+            Role::Manager => "manager",
+        }
+    }
+}
+
+/// What a node does at SIGTERM.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnStop {
+    /// Its tasks keep running.
+    #[default]
+    Keep,
+    /// Its tasks end.
+    Stop,
+    /// Its tasks end, and it hands its vote to the nodes that stay.
+    Leave,
+}
+
+/// Which Unix users a node's tasks run as.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TaskUsers {
+    /// The node has not reported this to the current leader yet.
+    #[default]
+    Unknown,
+    /// Each service has a user of its own.
+    Own,
+    /// All tasks run as the daemon's user.
+    Daemon,
+    /// Like `Daemon`, but only because the machine was set up by an earlier release.
+    Former,
+}
+
+/// What to do about a kernel whose memory controller is off.
+pub const ENABLE_MEMORY: &str =
+    "add `cgroup_enable=memory` to the kernel's command line (on Raspberry Pi OS in /boot/firmware/cmdline.txt), and reboot";
+
+impl TaskUsers {
+    const ALL: [TaskUsers; 4] = [TaskUsers::Unknown, TaskUsers::Own, TaskUsers::Daemon, TaskUsers::Former];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            TaskUsers::Unknown => "",
+            TaskUsers::Own => "own",
+            TaskUsers::Daemon => "daemon",
+            TaskUsers::Former => "former",
+        }
+    }
+
+    /// Returns `Unknown` for any word that this build does not know. A newer build may send such words.
+    pub fn parse(text: &str) -> TaskUsers {
+        TaskUsers::ALL.into_iter().find(|users| users.as_str() == text).unwrap_or_default()
+    }
+}
+
+/// Whether `text` can be a node's address: `host:port`, without characters that a terminal or a log would interpret.
+pub fn is_address(text: &str) -> bool {
+    let Some((host, port)) = text.rsplit_once(':') else { return false };
+    let plain = text.len() <= ADDRESS_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
+    plain && !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+}

@@ -1,0 +1,156 @@
+//! The options of `new Cluster({...})`, which are part of the replicated state. "(kind N)" marks a field that was introduced with command
+//! kind N.
+
+use super::seeds::Seeds;
+use crate::{
+    base::address_range::AddressRange,
+    machines::load::{NodeRange, NodeRangeChange},
+    network::{certificate::CertificateAuthority, dns::DnsProvider, table::Address},
+};
+use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Settings {
+    /// The number of Raft voters that the cluster tries to have: 1, 3, 5 or 7.
+    #[n(0)]
+    pub managers: u32,
+    #[n(1)]
+    pub min_nodes: u32,
+    /// Maximum number of instances. This caps the cost.
+    #[n(2)]
+    pub max_nodes: u32,
+    /// The number of nodes follows the load (kind 8).
+    #[n(14)]
+    pub nodes: Option<NodeRange>,
+    #[n(3)]
+    pub max_launches_per_hour: u32,
+    /// A lost node's instance is replaced after this long; `None`: never.
+    #[n(4)]
+    pub replace_after_ms: Option<u64>,
+    #[n(5)]
+    pub below_min: BelowMin,
+    /// The URL to which the cluster posts problems (kind 7).
+    #[n(6)]
+    pub notify: Option<String>,
+    /// Where the cluster orders certificates for public names (kind 7). `None`: it uses Let's Encrypt, provided that the cluster's nodes
+    /// can be reached from outside.
+    #[n(7)]
+    pub certificates: Option<CertificateAuthority>,
+    /// Who sets the DNS records of public names (kind 7). `None`: the user sets them by hand.
+    #[n(8)]
+    pub dns: Option<DnsProvider>,
+    /// The first address of the /16 for containers (kind 8). `None`: the cluster chooses.
+    #[n(9)]
+    pub network_range: Option<Address>,
+    /// See `IngressTable::trusted_proxies` (kind 8).
+    #[n(10)]
+    pub trusted_proxies: Option<Vec<AddressRange>>,
+    /// Where nodes and `disco` find the managers (kind 8).
+    #[n(11)]
+    pub seeds: Option<Seeds>,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            managers: 3,
+            min_nodes: 1,
+            max_nodes: 16,
+            nodes: None,
+            max_launches_per_hour: 10,
+            replace_after_ms: Some(120_000),
+            below_min: BelowMin::Keep,
+            certificates: None,
+            notify: None,
+            dns: None,
+            network_range: None,
+            seeds: None,
+            trusted_proxies: None,
+        }
+    }
+}
+
+/// What happens to running services while fewer than `min_nodes` nodes are alive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum BelowMin {
+    #[n(0)]
+    Stop,
+    #[n(1)]
+    Pause,
+    #[n(2)]
+    Keep,
+}
+
+impl BelowMin {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            BelowMin::Stop => "stop",
+            BelowMin::Pause => "pause",
+            BelowMin::Keep => "keep",
+        }
+    }
+}
+
+/// A change of the settings. A field that is `None` leaves its setting unchanged. If `replace_after_ms` is 0, instances are never replaced.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct SettingsChange {
+    #[n(0)]
+    pub managers: Option<u32>,
+    #[n(1)]
+    pub min_nodes: Option<u32>,
+    #[n(2)]
+    pub max_nodes: Option<u32>,
+    #[n(15)]
+    pub nodes: Option<NodeRangeChange>,
+    #[n(3)]
+    pub max_launches_per_hour: Option<u32>,
+    #[n(4)]
+    pub replace_after_ms: Option<u64>,
+    #[n(5)]
+    pub below_min: Option<BelowMin>,
+    /// The complete set of parameters for future launches of machines (kind 4). `None`: the parameters stay as they are.
+    #[n(6)]
+    pub launch: Option<BTreeMap<String, String>>,
+    /// An empty string turns off the posting of problems (kind 7).
+    #[n(7)]
+    pub notify: Option<String>,
+    /// See `Settings::certificates` (kind 7).
+    #[n(8)]
+    pub certificates: Option<CertificateAuthority>,
+    /// See `Settings::dns` (kind 7).
+    #[n(9)]
+    pub dns: Option<DnsProvider>,
+    /// See `Settings::network_range` (kind 8).
+    #[n(10)]
+    pub network_range: Option<Address>,
+    #[n(11)]
+    pub trusted_proxies: Option<TrustedProxies>,
+    #[n(12)]
+    pub seeds: Option<Seeds>,
+}
+
+/// A new value of `Settings::trusted_proxies` (kind 8).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TrustedProxies(#[n(0)] pub Option<Vec<AddressRange>>);
+
+impl SettingsChange {
+    /// The kind of a `Command::Configure` that contains this change. A newer field raises the kind, because an older build would silently
+    /// ignore the field. For example, a build that ignored the launch parameters would launch a different machine.
+    pub fn kind(&self) -> u32 {
+        match self {
+            SettingsChange { dns: Some(DnsProvider::Provider), .. }
+            | SettingsChange { nodes: Some(_), .. }
+            | SettingsChange { seeds: Some(_), .. }
+            | SettingsChange { network_range: Some(_), .. }
+            | SettingsChange { trusted_proxies: Some(_), .. } => 8,
+            SettingsChange { launch: Some(launch), .. } if launch.contains_key(crate::machines::instance::parameter::SETUP) => 8,
+            SettingsChange { notify: Some(_), .. } | SettingsChange { certificates: Some(_), .. } | SettingsChange { dns: Some(_), .. } => {
+                7
+            }
+            SettingsChange { launch: Some(_), .. } => 4,
+            _ => 1,
+        }
+    }
+}

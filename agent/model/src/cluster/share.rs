@@ -1,0 +1,58 @@
+//! How much of its machine a node gives to the cluster.
+
+use crate::base::units::{cores, size};
+use alloc::{format, vec::Vec};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// Memory and disk in bytes, and processors in thousandths. `None`: no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Share {
+    #[n(0)]
+    pub memory: Option<u64>,
+    #[n(1)]
+    pub cpus_milli: Option<u32>,
+    #[n(2)]
+    pub disk: Option<u64>,
+}
+
+/// What a node says about its share.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Offer {
+    /// The node's settings.
+    #[n(0)]
+    pub lent: Share,
+    /// What placement counts: the least of the settings, the control group's limits and the machine. `disk` is the space for volumes.
+    #[n(1)]
+    pub room: Share,
+    #[n(2)]
+    pub trouble: ShareTrouble,
+}
+
+/// What the runner finds when it enforces the settings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ShareTrouble {
+    /// It cannot enforce one of them.
+    #[n(0)]
+    pub is_uncapped: bool,
+    /// The node's files take more than `disk`, so it runs no tasks.
+    #[n(1)]
+    pub is_full: bool,
+}
+
+impl Share {
+    pub fn is_set(&self) -> bool {
+        *self != Share::default()
+    }
+}
+
+impl fmt::Display for Share {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            self.memory.map(|bytes| format!("{} of memory", size(bytes))),
+            self.cpus_milli.map(|milli| format!("{} cpus", cores(milli.into()))),
+            self.disk.map(|bytes| format!("{} of disk", size(bytes))),
+        ];
+        f.write_str(&parts.into_iter().flatten().collect::<Vec<_>>().join(", "))
+    }
+}

@@ -1,0 +1,101 @@
+//! Numbers of tasks and of nodes that follow the load (kind 8): what is declared, what is measured, and what the leader decides.
+
+use crate::base::{
+    ids::{NodeId, TaskNumber},
+    units::duration,
+};
+use alloc::{collections::BTreeMap, string::String};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// `replicas: { min, max, … }`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ReplicaRange {
+    #[n(0)]
+    pub min: u32,
+    #[n(1)]
+    pub max: u32,
+    /// What a task may use on average, in percent of the cores that it reserves, or else of its limit, or else of one core.
+    #[n(2)]
+    pub cpu_percent: Option<u8>,
+    /// How many requests of visitors a task may get in a second, on average.
+    #[n(3)]
+    pub requests: Option<u32>,
+    /// How long a task must have been needless before it stops.
+    #[n(4)]
+    pub down_after_ms: u64,
+}
+
+/// `nodes: { min, max }`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NodeRange {
+    #[n(0)]
+    pub min: u32,
+    #[n(1)]
+    pub max: u32,
+    /// How long a machine must have been needless before it ends.
+    #[n(2)]
+    pub down_after_ms: u64,
+}
+
+/// A new value of `Settings::nodes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NodeRangeChange(#[n(0)] pub Option<NodeRange>);
+
+/// The running totals of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// When they have arrived, by any monotonic clock of the leader's process.
+    pub at_ms: u64,
+    pub busy_us: BTreeMap<TaskNumber, u64>,
+    /// By service. A service is missing until its first request.
+    pub requests: BTreeMap<String, u64>,
+}
+
+/// A decision of the leader. The texts are reasons, for the event.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum LoadChange {
+    #[n(0)]
+    Replicas {
+        #[n(0)]
+        service: String,
+        #[n(1)]
+        count: u32,
+        #[n(2)]
+        why: String,
+    },
+    /// Sets the wanted number of nodes, unless somebody has changed it since it was `from`. It makes no machine surplus.
+    #[n(1)]
+    Nodes {
+        #[n(0)]
+        from: u32,
+        #[n(1)]
+        to: u32,
+        #[n(2)]
+        why: String,
+    },
+    /// Drains a needless node.
+    #[n(2)]
+    Retire(#[n(0)] NodeId),
+    /// Lets that node take tasks again.
+    #[n(3)]
+    Keep,
+    /// Ends the machine of that node, and lowers the wanted number of nodes to this one.
+    #[n(4)]
+    End(#[n(0)] u32),
+}
+
+impl fmt::Display for ReplicaRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} to {} (", self.min, self.max)?;
+        self.cpu_percent.iter().try_for_each(|percent| write!(f, "cpu {percent}%, "))?;
+        self.requests.iter().try_for_each(|requests| write!(f, "{requests} requests/s, "))?;
+        write!(f, "down after {})", duration(self.down_after_ms))
+    }
+}
+
+impl fmt::Display for NodeRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} to {} (down after {})", self.min, self.max, duration(self.down_after_ms))
+    }
+}

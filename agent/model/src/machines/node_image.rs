@@ -1,0 +1,20 @@
+//! What `disco init --image` and the nodes that start from its image agree on.
+
+use crate::cluster::node::NodeRecord;
+
+/// The label that says from which kind of image a node has started, and its values.
+pub const LABEL: &str = "disco.image";
+pub const OWN: &str = "own";
+pub const VOLUNTEER: &str = "volunteer";
+
+/// The token of the image for volunteers, which the first node must know.
+pub const VOLUNTEER_TOKEN: &str = "volunteer-token";
+/// The folder with the project. Its archives have their place in `CarriedProject::archives` as their name.
+pub const PROJECT: &str = "project";
+/// The file in that folder with the `CarriedProject`.
+pub const CONTENTS: &str = "contents";
+
+/// Decided by the node's token, not by what the node says.
+pub fn is_volunteer(node: &NodeRecord) -> bool {
+    node.label_limits.as_ref().and_then(|limits| limits.get(LABEL)?.as_deref()) == Some(VOLUNTEER)
+}

@@ -1,0 +1,441 @@
+//! Certificates for the public names of services. The cluster orders them from a certificate authority by ACME (RFC 8555) and renews them,
+//! unless the user supplies a certificate as a secret.
+//!
+//! Only the leader orders certificates. Each step is a command in the log, so a new leader can continue an order that an earlier leader
+//! began. The state contains private keys in encrypted form only (`logic/seal.rs`).
+
+use super::dns::DnsAccess;
+use crate::{
+    base::limits::{AUTHORITY_ROOT_BYTES_MAX, AUTHORITY_URL_BYTES_MAX, CERTIFICATES_COUNTED_MS, CERTIFICATES_PER_NAME_MAX},
+    projects::secret::SecretValue,
+};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// The secret of the first project that has `KEY_ID:HMAC_KEY`, for an authority that serves only its customers (RFC 8555, 7.3.4).
+pub const BINDING: &str = "acme-binding";
+
+/// A certificate authority that speaks ACME.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CertificateAuthority {
+    /// The URL of its directory (RFC 8555, 7.1.1).
+    #[n(0)]
+    pub url: String,
+    /// The certificate, as PEM, that is used to verify the authority's own server. `None`: the server has a certificate that browsers
+    /// trust.
+    #[n(1)]
+    pub root: Option<String>,
+}
+
+/// Authorities that users can select by name instead of by URL. Browsers do not trust the certificates of `staging`, which has higher
+/// limits and is meant for tests.
+const NAMED: [(&str, &str); 2] = [
+    ("letsencrypt", "https://acme-v02.api.letsencrypt.org/directory"),
+    ("staging", "https://acme-staging-v02.api.letsencrypt.org/directory"),
+];
+
+impl CertificateAuthority {
+    pub fn lets_encrypt() -> CertificateAuthority {
+        CertificateAuthority::new(NAMED[0].0, None)
+    }
+
+    /// `text`: a name from `NAMED`, or a URL.
+    pub fn new(text: &str, root: Option<String>) -> CertificateAuthority {
+        let url = NAMED.iter().find(|(name, _)| *name == text).map_or(text, |(_, url)| url);
+        CertificateAuthority { url: url.into(), root }
+    }
+
+    /// # Errors
+    /// The URL or the root certificate is invalid. The error is a message for the user.
+    pub fn check(&self) -> Result<(), AuthorityError> {
+        let is_plain = |c: char| c.is_ascii_graphic() && !"\"<>\\".contains(c);
+        if !self.url.starts_with("https://") || self.url.len() > AUTHORITY_URL_BYTES_MAX || !self.url.chars().all(is_plain) {
+            let url: String = self.url.chars().take(AUTHORITY_URL_BYTES_MAX).collect();
+            return Err(AuthorityError::Url(url));
+        }
+        let root = self.root.as_deref();
+        if root.is_some_and(|root| root.len() > AUTHORITY_ROOT_BYTES_MAX || !root.contains("-----BEGIN CERTIFICATE-----")) {
+            return Err(AuthorityError::Root);
+        }
+        Ok(())
+    }
+
+    /// Returns the authority's name or URL, as users write it in cluster.js.
+    pub fn name(&self) -> &str {
+        NAMED.iter().find(|(_, url)| *url == self.url).map_or(&self.url, |(name, _)| name)
+    }
+}
+
+/// All certificates, in the replicated state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Certificates {
+    /// `None` until the first certificate is needed.
+    #[n(0)]
+    pub account: Option<AcmeAccount>,
+    /// By host name.
+    #[n(1)]
+    pub by_name: BTreeMap<String, CertificateRecord>,
+}
+
+/// The key that identifies this cluster to certificate authorities. It is the same for all authorities.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct AcmeAccount {
+    /// The thumbprint of the public key. Each node needs it to answer ACME challenges. It is not secret.
+    #[n(0)]
+    pub thumbprint: String,
+    /// The private key, encrypted.
+    #[cbor(n(1), with = "minicbor::bytes")]
+    pub key: Vec<u8>,
+}
+
+/// The certificate for one host name, and the order for the next one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct CertificateRecord {
+    #[n(0)]
+    pub issued: Option<IssuedCertificate>,
+    #[n(1)]
+    pub order: Option<CertificateOrder>,
+    /// Why there is no certificate yet, or why the certificate has not been renewed.
+    #[n(2)]
+    pub problem: Option<CertificateProblem>,
+    /// The most recent orders for which an authority may have issued a certificate. Oldest first.
+    #[n(3)]
+    #[cbor(default)]
+    pub finalized: Vec<Finalized>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct IssuedCertificate {
+    /// The URL of the authority. For a certificate from a secret, the result of `State::source_of` instead.
+    #[n(0)]
+    pub authority: String,
+    /// The certificate and those of its issuers, as PEM.
+    #[n(1)]
+    pub chain: String,
+    /// The private key as PEM, encrypted.
+    #[cbor(n(2), with = "minicbor::bytes")]
+    pub key: Vec<u8>,
+    /// The start and the end of its validity, by the authority's clock.
+    #[n(3)]
+    pub from_ms: u64,
+    #[n(4)]
+    pub until_ms: u64,
+}
+
+/// An order that has not ended.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CertificateOrder {
+    /// The URL of the authority.
+    #[n(0)]
+    pub authority: String,
+    /// The order's own URL.
+    #[n(1)]
+    pub url: String,
+    /// The certificate's private key as PEM, encrypted.
+    #[cbor(n(2), with = "minicbor::bytes")]
+    pub key: Vec<u8>,
+    #[n(3)]
+    pub since_ms: u64,
+    /// True once the cluster has decided to finalize the order. From then on, the authority may have issued the certificate.
+    #[n(4)]
+    pub is_finalized: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CertificateProblem {
+    /// A message for the user.
+    #[n(0)]
+    pub why: String,
+    /// How many orders failed since the last certificate.
+    #[n(1)]
+    pub failed: u32,
+    /// No new order begins before this time.
+    #[n(2)]
+    pub not_before_ms: u64,
+    /// Set if the certificate in a secret cannot be used. Identifies the secret's value (see `State::source_of`).
+    #[n(3)]
+    pub source: Option<String>,
+}
+
+/// Records that an authority was asked to issue a certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Finalized {
+    /// The URL of the authority.
+    #[n(0)]
+    pub authority: String,
+    #[n(1)]
+    pub at_ms: u64,
+}
+
+/// A step towards a certificate, in the log. Only the leader's plan makes these.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum CertificateChange {
+    /// Sets the key that identifies this cluster to authorities. Refused if the cluster already has an account.
+    #[n(0)]
+    Account(#[n(0)] AcmeAccount),
+    /// An order has begun. Refused if the name has another order in progress, or if it is too early for a new order.
+    #[n(1)]
+    Ordered {
+        #[n(0)]
+        name: String,
+        /// The URL of the authority.
+        #[n(1)]
+        authority: String,
+        /// The order's own URL.
+        #[n(2)]
+        url: String,
+        /// The private key of the certificate, encrypted.
+        #[cbor(n(3), with = "minicbor::bytes")]
+        key: Vec<u8>,
+    },
+    /// Allows the leader to request the certificate of this order. The authority counts such requests, so this change is refused if it
+    /// would exceed `CERTIFICATES_PER_NAME_MAX`.
+    #[n(2)]
+    Finalize {
+        #[n(0)]
+        name: String,
+        /// The order's URL.
+        #[n(1)]
+        url: String,
+    },
+    /// The certificate of this order has arrived.
+    #[n(3)]
+    Issued {
+        #[n(0)]
+        name: String,
+        /// The order's URL.
+        #[n(1)]
+        url: String,
+        #[n(2)]
+        chain: String,
+        #[n(3)]
+        from_ms: u64,
+        #[n(4)]
+        until_ms: u64,
+    },
+    /// There is no certificate yet, for this reason.
+    #[n(4)]
+    Failed {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        why: String,
+        /// If set, the order has ended, and the next one must wait this long. `None`: the order continues, or none has begun.
+        #[n(2)]
+        wait_ms: Option<u64>,
+    },
+    /// The name is not public any more, and its certificate is not needed.
+    #[n(5)]
+    Forget(#[n(0)] String),
+    /// A certificate from a secret is used from now on.
+    #[n(6)]
+    Brought {
+        #[n(0)]
+        name: String,
+        /// Identifies the secret's value (see `State::source_of`).
+        #[n(1)]
+        source: String,
+        #[n(2)]
+        chain: String,
+        /// The private key, encrypted.
+        #[cbor(n(3), with = "minicbor::bytes")]
+        key: Vec<u8>,
+        #[n(4)]
+        from_ms: u64,
+        #[n(5)]
+        until_ms: u64,
+    },
+    /// The certificate in a secret cannot be used. The name keeps its current certificate.
+    #[n(7)]
+    Unusable {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        source: String,
+        #[n(2)]
+        why: String,
+        /// When to read the secret again; 0: only when the secret has changed.
+        #[n(3)]
+        again_ms: u64,
+    },
+}
+
+/// Work for the driver that talks to the authority. `Input::Certified` answers it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CertificateCall {
+    /// Generate the account's key. This does not contact the authority.
+    MakeAccount,
+    /// Check whether the name points to this cluster. If it does, begin an order.
+    Order {
+        name: String,
+        authority: CertificateAuthority,
+        account: SecretValue,
+        /// The value of the secret [`BINDING`]. It is used only if the authority asks for it.
+        binding: Option<SecretValue>,
+        thumbprint: String,
+        /// Order the certificate even if the check fails, provided that the name has an address. Behind a router or a CDN, the authority may
+        /// reach the cluster although this node does not.
+        insists: bool,
+        /// See `Continue::dns`. If this is set, the name does not have to point to this cluster.
+        dns: Option<DnsAccess>,
+    },
+    /// Advance this order by the next step that is currently possible.
+    Continue {
+        name: String,
+        authority: CertificateAuthority,
+        account: SecretValue,
+        url: String,
+        /// The private key of the certificate. `None`: the order must not be finalized yet.
+        key: Option<SecretValue>,
+        /// If set, prove with a DNS record that the name belongs to the cluster (dns-01, RFC 8555, 8.4). Authorities require this for names
+        /// with `*`. `None`: prove it by answering a request at the name's address.
+        dns: Option<DnsAccess>,
+    },
+    /// Read the certificate for this name from the value of a secret. This does not contact the authority.
+    Read { name: String, source: String, value: SecretValue },
+    /// Ask the authority when to renew this certificate.
+    Ask { name: String, authority: CertificateAuthority, chain: String },
+}
+
+/// The result of a `CertificateCall`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Certified {
+    AccountMade {
+        key: SecretValue,
+        thumbprint: String,
+    },
+    /// An order has begun. `key`: the private key that its certificate will have.
+    Ordered {
+        /// The URL of the authority.
+        authority: String,
+        url: String,
+        key: SecretValue,
+    },
+    /// The order can be finalized.
+    Ready,
+    Issued {
+        chain: String,
+        from_ms: u64,
+        until_ms: u64,
+    },
+    /// From when on the authority wants the certificate to be renewed; `None`: it does not say.
+    Advised {
+        renew_from_ms: Option<u64>,
+    },
+    /// The authority has not finished its part. `wait_ms`: the delay it requests before the next attempt.
+    Pending {
+        wait_ms: Option<u64>,
+    },
+    /// The step could not be completed, and no order was changed. A later attempt may succeed.
+    NotNow {
+        why: String,
+        wait_ms: Option<u64>,
+    },
+    /// The secret contains a certificate for the name, and the matching private key.
+    Brought {
+        source: String,
+        chain: String,
+        key: SecretValue,
+        from_ms: u64,
+        until_ms: u64,
+    },
+    /// The secret has no usable certificate for the name.
+    Unusable {
+        source: String,
+        why: String,
+    },
+    /// The authority has refused the request. Any order in progress has ended. `wait_ms`: the delay that the authority requests before the
+    /// next attempt.
+    Refused {
+        why: String,
+        wait_ms: Option<u64>,
+    },
+}
+
+/// The certificate of a public name, as the status shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateView {
+    pub name: String,
+    pub state: CertificateState,
+    /// When the present certificate expires.
+    pub until_ms: Option<u64>,
+    /// Why there is no certificate, or why the certificate has not been renewed.
+    pub problem: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CertificateState {
+    Valid,
+    Expired,
+    /// The first certificate has been ordered but not issued yet.
+    Ordered,
+    /// There is no certificate, and no order is in progress.
+    Missing,
+}
+
+impl CertificateState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            CertificateState::Valid => "valid",
+            CertificateState::Expired => "expired",
+            CertificateState::Ordered => "ordered",
+            CertificateState::Missing => "missing",
+        }
+    }
+}
+
+impl CertificateRecord {
+    /// Returns the order if it was placed with this authority. An order with a different authority is ignored, because the user has changed
+    /// the option `certificates` since that order began.
+    pub fn order_at(&self, authority: &str) -> Option<&CertificateOrder> {
+        self.order.as_ref().filter(|order| order.authority == authority)
+    }
+
+    /// Whether to keep the record although its name is no longer public. It is kept while the certificate is valid, or while a limit on new
+    /// orders applies. This way, a service that is removed and later declared again needs no new certificate.
+    pub fn is_worth_keeping(&self, now_ms: u64) -> bool {
+        self.issued.as_ref().is_some_and(|issued| issued.until_ms > now_ms)
+            || self.problem.as_ref().is_some_and(|problem| problem.not_before_ms > now_ms)
+            || self.finalized.iter().any(|one| one.at_ms + CERTIFICATES_COUNTED_MS > now_ms)
+    }
+
+    /// Whether a new order may begin at this time.
+    pub fn may_order(&self, authority: &str, now_ms: u64) -> bool {
+        self.problem.as_ref().is_none_or(|problem| problem.not_before_ms <= now_ms) && self.may_issue(authority, now_ms)
+    }
+
+    /// Whether the authority may be asked for a certificate at this time.
+    pub fn may_issue(&self, authority: &str, now_ms: u64) -> bool {
+        // Some authorities issue certificates that are valid for only a few hours, and allow more orders in return. The rate limit
+        // therefore never looks further back than the lifetime of the certificate.
+        let life_ms = self.issued.as_ref().map_or(u64::MAX, |issued| issued.until_ms.saturating_sub(issued.from_ms));
+        let counted_ms = life_ms.min(CERTIFICATES_COUNTED_MS);
+        let counts = |one: &&Finalized| one.authority == authority && one.at_ms + counted_ms > now_ms;
+        self.finalized.iter().filter(counts).count() < CERTIFICATES_PER_NAME_MAX
+    }
+}
+
+/// What is wrong with the option `certificates`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AuthorityError {
+    Url(String),
+    Root,
+}
+
+impl fmt::Display for AuthorityError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Url(url) => write!(f, "certificates is \"letsencrypt\", \"staging\" or the https URL of an ACME directory, not `{url}`"),
+            Self::Root => write!(f, "the root of certificates is one certificate as PEM, with at most {AUTHORITY_ROOT_BYTES_MAX} bytes"),
+        }
+    }
+}
+
+impl core::error::Error for AuthorityError {}
+
+impl From<AuthorityError> for String {
+    fn from(error: AuthorityError) -> String {
+        format!("{error}")
+    }
+}

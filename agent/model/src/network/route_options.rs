@@ -1,0 +1,123 @@
+//! What a node does with the requests of a route, besides passing them on.
+
+use crate::base::{address_range::AddressRange, units, units::option};
+use alloc::{
+    format,
+    string::{String, ToString},
+    vec::Vec,
+};
+use minicbor::{Decode, Encode};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct RouteOptions {
+    /// The task gets the path without the prefix of the public name, and that prefix in `X-Forwarded-Prefix`.
+    #[n(0)]
+    pub strip: bool,
+    #[n(1)]
+    pub protocol: TaskProtocol,
+    /// The name of a cookie that keeps a visitor at one task. Without the cookie, the visitor's address chooses the task.
+    #[n(2)]
+    pub sticky: Option<String>,
+    /// Text is compressed with gzip, unless the task has compressed it.
+    #[n(3)]
+    pub compress: bool,
+    /// Names in lower case. Each replaces the headers of its name; an empty value only removes them.
+    #[n(4)]
+    pub request_headers: Vec<(String, String)>,
+    #[n(5)]
+    pub response_headers: Vec<(String, String)>,
+    /// Only these visitors get in. Empty: all.
+    #[n(6)]
+    pub allow: Vec<AddressRange>,
+    /// These visitors never get in.
+    #[n(7)]
+    pub deny: Vec<AddressRange>,
+    #[n(8)]
+    pub auth: Option<ForwardAuth>,
+    /// The HTML that visitors get while no task answers.
+    #[n(9)]
+    pub down_page: Option<String>,
+    /// A request with a larger body gets status 413 (kind 9).
+    #[n(10)]
+    pub upload_bytes_max: Option<u64>,
+}
+
+impl RouteOptions {
+    /// Whether ignoring these options would let in a visitor, or a header, that must stay out.
+    pub fn protects(&self) -> bool {
+        !self.allow.is_empty() || !self.deny.is_empty() || self.auth.is_some() || !self.request_headers.is_empty()
+    }
+
+    /// See `ServiceSpec::options`.
+    pub(crate) fn listed(&self) -> [(String, Vec<String>); 12] {
+        let RouteOptions {
+            strip,
+            protocol,
+            sticky,
+            compress,
+            request_headers,
+            response_headers,
+            allow,
+            deny,
+            auth,
+            down_page,
+            upload_bytes_max,
+        } = self;
+        let header = |(name, value): &(String, String)| format!("{name}={value}");
+        let protocol = match protocol {
+            TaskProtocol::Http => None,
+            TaskProtocol::H2c => Some("h2c".into()),
+            TaskProtocol::Https => Some("https".into()),
+        };
+        let asked = |ForwardAuth { service, port, path, .. }: &ForwardAuth| match port {
+            0 => format!("{service} {path}"),
+            _ => format!("{service}:{port} {path}"),
+        };
+        [
+            option("strip", strip.then(|| "true".into())),
+            option("protocol", protocol),
+            option("sticky", sticky.clone()),
+            option("compress", compress.then(|| "true".into())),
+            option("headers.request", request_headers.iter().map(header)),
+            option("headers.response", response_headers.iter().map(header)),
+            option("allow", allow.iter().map(AddressRange::to_string)),
+            option("deny", deny.iter().map(AddressRange::to_string)),
+            option("auth", auth.as_ref().map(asked)),
+            option("auth.headers", auth.iter().flat_map(|auth| auth.headers.clone())),
+            option("down", down_page.clone()),
+            option("max_upload", upload_bytes_max.map(units::size)),
+        ]
+    }
+}
+
+/// What a task speaks at its public port.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum TaskProtocol {
+    #[default]
+    #[n(0)]
+    Http,
+    /// HTTP/2 without TLS, as gRPC servers do.
+    #[n(1)]
+    H2c,
+    /// HTTP/1.1 or HTTP/2 over TLS. The task's certificate is not checked.
+    #[n(2)]
+    Https,
+}
+
+/// Another service decides about each request: a status from 200 to 299 lets it in, and any other answer goes to the visitor.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ForwardAuth {
+    /// In a node's table, this is the full name.
+    #[n(0)]
+    pub service: String,
+    /// In a declaration, 0 stands for the service's first port.
+    #[n(1)]
+    pub port: u16,
+    /// With its query.
+    #[n(2)]
+    pub path: String,
+    /// The headers of its answer that the task gets, in lower case. A visitor cannot send them.
+    #[n(3)]
+    pub headers: Vec<String>,
+}

@@ -1,0 +1,122 @@
+//! What follows from a service's spec for its place in the cluster's network.
+
+use super::{
+    link::{is_link_name, link_variable},
+    network_options::{NetworkMode, NetworkOptions},
+};
+use crate::{
+    base::limits::{LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX},
+    projects::project::Project,
+    services::service::{ServiceSpec, is_name},
+};
+use alloc::{format, string::String};
+
+/// The kernel's limit.
+pub const HOST_NAME_BYTES_MAX: usize = 64;
+/// Without the project.
+const NETWORK_NAME_BYTES_MAX: usize = 253;
+
+/// Builds a host name that is valid in DNS, such as `blog-web` or `blog-web-17`. For `number`, see `TaskRecord::host`.
+pub fn host_name(service: &str, number: u64, spec: &ServiceSpec) -> String {
+    let mut name = service.replace(['/', '_', '.'], "-");
+    // In /etc/hosts, the container's own name would hide a link with that name.
+    if number != 0 || spec.has_link(&name) {
+        name = format!("{name}-{number}");
+    }
+    name[name.len().saturating_sub(HOST_NAME_BYTES_MAX - 1)..].trim_start_matches('-').into()
+}
+
+impl ServiceSpec {
+    pub fn is_of_compose(&self) -> bool {
+        self.container.as_ref().is_some_and(|container| container.is_of_compose())
+    }
+
+    pub fn network_options(&self) -> Option<&NetworkOptions> {
+        self.container.as_ref()?.network_options()
+    }
+
+    /// The NAME of `network: "service:NAME"`.
+    pub fn network_owner(&self) -> Option<&str> {
+        if let NetworkMode::Service(owner) = self.container.as_ref()?.network_mode()? { Some(owner) } else { None }
+    }
+
+    /// Whether each task has a network namespace, if only with loopback.
+    pub fn has_own_network(&self) -> bool {
+        self.container.as_ref().is_some_and(|container| !container.host_network) && self.network_owner().is_none()
+    }
+
+    /// Whether each task gets an address.
+    pub fn has_address(&self) -> bool {
+        self.container.as_ref().is_some_and(|container| !container.host_network && container.network_mode().is_none())
+    }
+
+    /// The targets of its links.
+    pub fn linked(&self) -> impl Iterator<Item = &str> {
+        self.links.iter().flatten().map(|(_, target)| target.as_str())
+    }
+
+    fn has_link(&self, name: &str) -> bool {
+        self.links.iter().any(|links| links.contains_key(name))
+    }
+
+    pub fn network_names(&self) -> impl Iterator<Item = &str> {
+        self.networks.iter().flatten().map(|(network, _)| network.as_str())
+    }
+
+    /// The services that must start before it.
+    pub fn awaited(&self) -> impl Iterator<Item = &str> {
+        self.after.iter().flatten().map(|(name, _)| name.as_str()).chain(self.network_owner())
+    }
+
+    /// Like `runs_alike`, for a task that finds services by DNS. It can keep the variables of a lost link, but cannot get new ones.
+    pub fn runs_alike_but_for_links(&self, next: &ServiceSpec) -> bool {
+        let mut relinked = ServiceSpec { links: next.links.clone(), networks: next.networks.clone(), ..self.clone() };
+        // The port of a link is stored as its variable.
+        let lost = self.links.iter().flatten().filter(|(name, _)| !next.has_link(name)).map(|(name, _)| link_variable(name, "PORT"));
+        lost.filter(|port| !next.env.contains_key(port)).for_each(|port| drop(relinked.env.remove(&port)));
+        let sets_variable = |(name, target): (&String, &String)| {
+            let before = self.links.as_ref().and_then(|links| links.get(name));
+            let is_left_to_link = |ending| !next.env.contains_key(&link_variable(name, ending));
+            before.is_none() && is_left_to_link("HOST") || before != Some(target) && is_left_to_link("PORT")
+        };
+        relinked.runs_alike(next) && (next.is_of_compose() || !next.links.iter().flatten().any(sets_variable))
+    }
+
+    /// Checks the network options of the service with this full name.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub fn check_network(&self, name: &str) -> Result<(), String> {
+        let project = Project::of(name);
+        if self.network_owner().is_some_and(|owner| owner == name || !project.owns(owner) || !is_name(&project.short_name(owner))) {
+            return Err("`network` must name another service of its project".into());
+        }
+        if self.links.is_some() && self.network_options().is_some_and(|options| options.mode.is_some()) {
+            return Err(match self.network_owner() {
+                Some(owner) => format!("its network is that of `{}`, so give the link to that service", project.short_name(owner)),
+                None => "its `network` is \"none\", so it can have no links".into(),
+            });
+        }
+        if self.networks.is_some() && !self.has_address() {
+            return Err("only a container with a network of its own can have `networks`; use `links`".into());
+        }
+        if self.network_names().count() > LINKS_PER_SERVICE_MAX {
+            return Err(format!("at most {LINKS_PER_SERVICE_MAX} networks"));
+        }
+        for (network, names) in self.networks.iter().flatten() {
+            let short = network.split_once('/').filter(|(project, _)| is_name(project)).map_or(network.as_str(), |(_, short)| short);
+            let is_plain = short.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+            if !is_plain || !(1..=NETWORK_NAME_BYTES_MAX).contains(&short.len()) {
+                return Err(format!("a network's name has 1 to {NETWORK_NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"));
+            }
+            if names.len() > LINKS_PER_SERVICE_MAX || !names.iter().all(|name| is_link_name(name)) {
+                let rule = format!("each of 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`");
+                return Err(format!("it has at most {LINKS_PER_SERVICE_MAX} names in network `{short}`, {rule}"));
+            }
+        }
+        match self.ports.iter().find(|port| port.at.is_some() && port.address().is_none()) {
+            Some(port) => Err(format!("`at` of port {} is no IP address", port.port)),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! What `discod links` and the runner tell each other about the switch: the network namespace in which a node routes and checks the
+//! packets of its containers.
+
+use super::table::{Address, NetworkTable, Port};
+use crate::base::{
+    address_range::AddressRange,
+    ids::{NodeId, TaskNumber},
+};
+use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// What the switch must do from now on. Connections to and from addresses that have no seat in it are ended.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct SwitchOrder {
+    #[n(0)]
+    pub node: NodeId,
+    #[n(1)]
+    pub table: NetworkTable,
+    /// By the full name of a member: the TCP ports at which the proxy takes its connections, or [`EVERY_PORT`].
+    #[n(2)]
+    pub proxied: BTreeMap<String, Vec<u16>>,
+    #[n(3)]
+    pub forwarded: Vec<ForwardedPort>,
+    /// See `LinkTable::closed_ports`. For any other task, the spec that it has started with decides.
+    #[n(4)]
+    #[cbor(default)]
+    pub closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
+    /// The addresses of `LinkTable::node_hosts`.
+    #[n(5)]
+    #[cbor(default)]
+    pub nodes: Vec<AddressRange>,
+}
+
+pub const EVERY_PORT: u16 = 0;
+/// Connections of the ingress have the highest TTL. No packet has it that a node has only passed on, so a visitor cannot forge it (as in RFC
+/// 5082).
+pub const INGRESS_HOPS: u8 = 255;
+
+/// A public port of this node that leads to tasks on other nodes. The sender has bound it, so no other program loses its visitors.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ForwardedPort {
+    /// 0.0.0.0: all addresses of the machine.
+    #[n(0)]
+    pub at: Address,
+    #[n(1)]
+    pub public: Port,
+    /// The full name of a member.
+    #[n(2)]
+    pub target: String,
+    #[n(3)]
+    pub port: u16,
+}
+
+/// What the switch has seen of the TCP connections from this node to a block. The proxy counts its own connections.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Traffic {
+    /// The caller's block. `None`: visitors of forwarded ports; `open` also counts the sockets that the ingress was handed.
+    #[n(0)]
+    pub from: Option<Address>,
+    #[n(1)]
+    pub to: Address,
+    #[n(2)]
+    pub open: u64,
+    #[n(3)]
+    pub opened: u64,
+    #[n(4)]
+    pub refused: u64,
+    /// The port of the newest refusal, and how many milliseconds ago that was.
+    #[n(5)]
+    pub last_refusal: Option<(u16, u64)>,
+    /// For how many milliseconds all connections have been refused.
+    #[n(6)]
+    pub refused_for_ms: Option<u64>,
+}

@@ -1,0 +1,248 @@
+//! The cluster's network: the addresses of nodes, services and tasks, and what one node must know about them.
+//!
+//! All addresses lie in one /16, the range. Its first 1,024 addresses are for nodes, and its last 1,024 for the connection between a switch
+//! and its machine. Services get the rest in blocks of 16.
+
+use crate::base::ids::{NodeId, TaskNumber};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+use core::{fmt, net::Ipv4Addr, ops::Range};
+use minicbor::{Decode, Encode};
+
+pub const RANGE_MASK: u32 = 0xffff_0000;
+/// Under this mask, the address of a node equals the range.
+pub const NODES_MASK: u32 = 0xffff_fc00;
+pub const BLOCK_MASK: u32 = 0xffff_fff0;
+/// The offsets in the range that belong to blocks.
+pub const BLOCKS: Range<u32> = 0x0400..0xfc00;
+/// Where a container finds its name server. Images and their configurations name this address, because it is Docker's.
+pub const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
+pub const RANGE_RULE: &str = "`network_range` is a private IPv4 network of 16 bits, like \"10.88.0.0/16\"";
+
+/// An IPv4 address.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(transparent)]
+pub struct Address(#[n(0)] pub u32);
+
+impl Address {
+    /// Reads a range like `10.88.0.0/16`.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub fn parse_range(text: &str) -> Result<Address, String> {
+        let range = text.strip_suffix("/16").and_then(|first| first.parse::<Ipv4Addr>().ok()).map(Address::from);
+        range.filter(|range| range.is_range()).ok_or_else(|| format!("{RANGE_RULE}, not \"{text:.40}\""))
+    }
+
+    /// Whether a range may begin here. It must hide no host of the internet (RFC 1918, RFC 6598, RFC 2544).
+    pub fn is_range(self) -> bool {
+        self == self.range() && (self.ip().is_private() || matches!(self.ip().octets(), [100, 64..128, ..] | [198, 18 | 19, ..]))
+    }
+
+    pub const fn ip(self) -> Ipv4Addr {
+        Ipv4Addr::from_bits(self.0)
+    }
+
+    /// The first address of its block.
+    pub const fn block(self) -> Address {
+        Address(self.0 & BLOCK_MASK)
+    }
+
+    /// The first address of its range.
+    pub const fn range(self) -> Address {
+        Address(self.0 & RANGE_MASK)
+    }
+}
+
+impl From<Ipv4Addr> for Address {
+    fn from(ip: Ipv4Addr) -> Address {
+        Address(ip.to_bits())
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.ip().fmt(f)
+    }
+}
+
+impl fmt::Debug for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.ip().fmt(f)
+    }
+}
+
+/// How a container that finds services by DNS is connected. A task without an attachment keeps the links that it was started with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Attachment {
+    /// Packets from all nodes reach its address.
+    #[n(0)]
+    Routed,
+    /// Its node lacks root or a TUN device. The proxy carries its TCP connections, in both directions.
+    #[n(1)]
+    Proxied,
+}
+
+/// Why a node refuses connections that it should carry.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum NetworkLimit {
+    /// The kernel's table of connections is full.
+    #[n(0)]
+    Table {
+        #[n(0)]
+        max: u64,
+    },
+    /// The proxy has as many connections as it may have.
+    #[n(1)]
+    Proxy {
+        #[n(0)]
+        max: u64,
+    },
+    /// One link has used up its share of the proxy. An empty `service` stands for visitors.
+    #[n(2)]
+    Link {
+        #[n(0)]
+        service: String,
+        #[n(1)]
+        target: String,
+        #[n(2)]
+        max: u64,
+    },
+    #[n(3)]
+    NoSwitch {
+        #[n(0)]
+        why: String,
+    },
+    /// The machine lacks this one of `LinkTable::port_addresses`.
+    #[n(4)]
+    NoAddress {
+        #[n(0)]
+        at: String,
+    },
+    #[n(5)]
+    Visitors(#[n(0)] super::visitor_load::VisitorTrouble),
+    /// Why a public port cannot be opened.
+    #[n(6)]
+    PortClosed(#[n(0)] String),
+    #[n(7)]
+    PortInUse(#[n(0)] super::published_port::PortInUse),
+    /// The output of this service does not reach its `logs.to`.
+    #[n(240)]
+    Drain(#[n(0)] String, #[n(1)] crate::services::log_drain::DrainTrouble),
+}
+
+/// The part of the network that concerns one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct NetworkTable {
+    /// This node's address. Visitors that it passes on come from there.
+    #[n(0)]
+    pub own: Address,
+    /// The other nodes that this one may exchange packets with.
+    #[n(1)]
+    pub peers: BTreeMap<NodeId, Peer>,
+    /// By full name: the services with tasks here, those that may call them or be called by them, and those that this node passes visitors
+    /// to.
+    #[n(2)]
+    pub members: BTreeMap<String, Member>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Peer {
+    #[n(0)]
+    pub address: Address,
+    /// `host:port` of its daemon.
+    #[n(1)]
+    pub at: String,
+    /// The leader does not hear from its daemon. Its tasks may still run.
+    #[n(2)]
+    pub is_lost: bool,
+}
+
+/// A service in the network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Member {
+    /// Every address in these blocks leads to the service, unless it is that of a direct seat. So an address that a caller remembers stays
+    /// good when its task is replaced.
+    #[n(0)]
+    pub blocks: Vec<Address>,
+    #[n(1)]
+    pub seats: Vec<Seat>,
+    /// The routed tasks that get the service's new connections: the healthy ones, else the running ones.
+    #[n(2)]
+    pub takers: Vec<Address>,
+    /// What DNS answers for its names. Empty: [`Member::address`].
+    #[n(3)]
+    pub answers: Vec<Address>,
+    /// Its TCP connections go through the proxy, because it is external or has tasks that are not routed or may sleep.
+    #[n(4)]
+    pub is_proxied: bool,
+    /// Maps a host name to the full name of a service that this one may call.
+    #[n(5)]
+    pub links: BTreeMap<String, String>,
+    /// See `ServiceSpec::networks`.
+    #[n(6)]
+    pub networks: BTreeMap<String, Vec<String>>,
+    /// The ports of its tasks that any node may pass visitors to.
+    #[n(7)]
+    pub public_ports: Vec<Port>,
+    /// The servers that answer its questions for outside names. Empty: those of the node.
+    #[n(8)]
+    pub name_servers: Vec<String>,
+    /// It has no way out of the cluster, so its questions for outside names are not passed on.
+    #[n(9)]
+    pub is_internal: bool,
+    /// Its task gets its own address for its own names, also beside a predecessor, so that it can bind to them.
+    #[n(10)]
+    pub has_one_task: bool,
+}
+
+impl Member {
+    /// Whether tasks that packets could reach go through the proxy, as those do that sleep.
+    pub fn may_sleep(&self) -> bool {
+        self.is_proxied && !self.takers.is_empty()
+    }
+
+    /// The address of the service itself, which no task ever has.
+    pub fn address(&self) -> Option<Address> {
+        self.blocks.first().map(|block| Address(block.0 + 1))
+    }
+}
+
+/// A task that holds an address, from its placement until it has ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Seat {
+    #[n(0)]
+    pub task: TaskNumber,
+    #[n(1)]
+    pub node: NodeId,
+    #[n(2)]
+    pub address: Address,
+    /// New connections to the address go to this task. False if it is not routed, or if it is lost or leaving and others take over.
+    #[n(3)]
+    pub is_direct: bool,
+    /// Whether `tasks.NAME` lists it.
+    #[n(4)]
+    pub runs: bool,
+    /// The names of this task alone. The first is its host name.
+    #[n(5)]
+    pub names: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct Port {
+    #[n(0)]
+    pub number: u16,
+    #[n(1)]
+    pub udp: bool,
+}
+
+impl NetworkTable {
+    /// A service may call itself, the targets of its links, and the members of its networks.
+    pub fn allows(&self, caller: &str, target: &str) -> bool {
+        let (Some(from), Some(to)) = (self.members.get(caller), self.members.get(target)) else { return false };
+        caller == target
+            || from.links.values().any(|linked| linked == target)
+            || from.networks.keys().any(|network| to.networks.contains_key(network))
+    }
+}

@@ -1,0 +1,64 @@
+//! What a node says about its visitors: how many it has, and why it loses some.
+
+use crate::problem::Problem;
+use alloc::{string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// Why a node refuses visitors.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum VisitorLimit {
+    /// All memory for visitors is taken.
+    #[n(0)]
+    Memory,
+    /// The process may open no more sockets.
+    #[n(1)]
+    Files,
+    /// What is left is kept for the other services. The name is the full one.
+    #[n(2)]
+    Share(#[n(0)] String),
+    /// This address, which is no trusted proxy, has taken its part.
+    #[n(3)]
+    Address(#[n(0)] String),
+}
+
+impl VisitorLimit {
+    /// In the order of `VisitorLoad::refused`.
+    pub const NAMES: [&str; 4] = ["memory", "files", "share", "address"];
+
+    pub fn problem(self, node: String) -> Problem {
+        match self {
+            VisitorLimit::Memory => Problem::VisitorMemoryFull { node },
+            VisitorLimit::Files => Problem::VisitorFilesFull { node },
+            VisitorLimit::Share(service) => Problem::VisitorShareFull { node, service },
+            VisitorLimit::Address(address) => Problem::VisitorAddressFull { node, address },
+        }
+    }
+}
+
+/// What has cost a node visitors within the last minute.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum VisitorTrouble {
+    #[n(0)]
+    Limit(#[n(0)] VisitorLimit),
+    /// `discod ingress` has died, and was started again.
+    #[n(1)]
+    Restart,
+}
+
+/// How busy a node is with visitors.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct VisitorLoad {
+    #[n(0)]
+    pub connections: u64,
+    /// The price of the connections and requests that are open, and how high it may get.
+    #[n(1)]
+    pub bytes: u64,
+    #[n(2)]
+    pub bytes_max: u64,
+    /// Refusals since the process began, for each kind of [`VisitorLimit`] in its order.
+    #[n(3)]
+    pub refused: [u64; 4],
+    /// The limits that have refused a visitor within the last minute; at most 8.
+    #[n(4)]
+    pub reached: Vec<VisitorLimit>,
+}

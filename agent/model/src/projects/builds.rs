@@ -1,0 +1,108 @@
+//! Builds on nodes. A build is a task like that of `disco run`, in which a manager runs the builder image's program `disco-build`.
+
+use super::project::Project;
+use crate::{base::units, services::service::single_name};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+    vec::Vec,
+};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// The full name of the builder image that `disco` pushes.
+pub const BUILDER: &str = "disco-builder:latest";
+/// Where a build has its node's cache.
+pub const CACHE: &str = "/cache";
+/// What [`super::permissions::Permission::Builds`] is needed for.
+pub const GIVES: &str = "a build on a node gives that node to the Dockerfile";
+
+/// Kinds of processors, as Rust names them: `x86_64`, `aarch64`.
+pub type Architectures = BTreeSet<String>;
+
+/// The options of `cluster.builds()`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct BuildOptions {
+    /// The full name of a pushed image.
+    #[n(0)]
+    pub image: String,
+    #[n(1)]
+    pub labels: BTreeMap<String, String>,
+    /// `None`: half of the node's memory.
+    #[n(2)]
+    pub memory: Option<u64>,
+    #[n(3)]
+    pub deadline_ms: u64,
+    #[n(4)]
+    pub cache_bytes: u64,
+}
+
+impl Default for BuildOptions {
+    fn default() -> BuildOptions {
+        BuildOptions { image: BUILDER.into(), labels: BTreeMap::new(), memory: None, deadline_ms: 30 * 60_000, cache_bytes: 5 << 30 }
+    }
+}
+
+impl fmt::Display for BuildOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let memory = self.memory.map_or("half of the node's".into(), units::size);
+        let (deadline, cache) = (units::duration(self.deadline_ms), units::size(self.cache_bytes));
+        write!(f, "memory {memory}, deadline {deadline}, cache {cache}, image {}", self.image)?;
+        self.labels.iter().try_for_each(|(key, value)| write!(f, ", on {key}={value}"))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct BuildOrder {
+    #[n(0)]
+    pub project: Project,
+    #[n(1)]
+    pub architecture: String,
+    /// Secrets of the project. The build finds each at its [`secret_path`].
+    #[n(2)]
+    pub secrets: Vec<String>,
+    /// An apply builds before its declaration is in force, so an administrator brings the options along. `None`: those in force.
+    #[n(3)]
+    pub options: Option<BuildOptions>,
+}
+
+/// What a plan says about builds on nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PlannedBuilds {
+    /// Those in force after the change. `None`: the first project does not call `cluster.builds()`.
+    #[n(0)]
+    pub options: Option<BuildOptions>,
+    /// For each of `Declaration::local_images`: the architectures of the nodes that may run it.
+    #[n(1)]
+    pub wanted: BTreeMap<String, Architectures>,
+    #[n(2)]
+    pub of_nodes: Architectures,
+    /// Those for which the cluster has [`BUILDER`].
+    #[n(3)]
+    pub of_builder: Architectures,
+    /// Whether the client may build on nodes.
+    #[n(4)]
+    pub may_build: bool,
+    /// Whether it may push [`BUILDER`].
+    #[n(5)]
+    pub is_admin: bool,
+    /// A declared service runs in [`BUILDER`].
+    #[n(6)]
+    pub runs_builder: bool,
+}
+
+/// The name of a build's service. `index`: that of the log entry which has started it.
+pub fn service_name(project: &Project, index: u64) -> String {
+    single_name(&project.full_name("build"), index)
+}
+
+/// `number`: the place in `BuildOrder::secrets`.
+pub fn secret_path(number: usize) -> String {
+    format!("/secrets/{number}")
+}
+
+/// A file in the form in which `disco-build` reads it before the sources.
+pub fn given_file(name: &str, content: &[u8]) -> Vec<u8> {
+    [format!("{name} {}\n", content.len()).as_bytes(), content].concat()
+}

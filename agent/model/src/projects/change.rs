@@ -1,0 +1,187 @@
+//! The payload of `Command::Project`: changes within one project.
+
+use super::{
+    deploy::{DeployReport, DeployWish, Pass},
+    permissions::Rights,
+    project::Project,
+    script::Declaration,
+    version::Version,
+};
+use crate::{services::service::ServiceSpec, topic::Topic};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode, bytes::ByteVec};
+
+/// A change within one project. Services have their full names here.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ProjectChange {
+    #[n(0)]
+    KvSet {
+        #[n(0)]
+        key: String,
+        #[cbor(n(1), with = "minicbor::bytes")]
+        value: Vec<u8>,
+    },
+    #[n(1)]
+    KvDelete(#[n(0)] String),
+    #[n(2)]
+    ModulesPut(#[n(0)] BTreeMap<String, String>),
+    #[n(3)]
+    ModulesRollback,
+    #[n(4)]
+    Declare {
+        #[n(0)]
+        version: u64,
+        #[n(1)]
+        declaration: Box<Declaration>,
+    },
+    #[n(5)]
+    ScriptError(#[n(0)] String),
+    #[n(6)]
+    ScriptLed(#[n(0)] u64),
+    #[n(7)]
+    ServiceSet {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        spec: Box<ServiceSpec>,
+    },
+    /// Removes the project, with its services, keys and modules.
+    #[n(8)]
+    Remove,
+    /// The value is encrypted. The leader makes this change from `Op::SecretSet`.
+    #[n(9)]
+    SecretSet {
+        #[n(0)]
+        name: String,
+        #[cbor(n(1), with = "minicbor::bytes")]
+        sealed: Vec<u8>,
+    },
+    #[n(10)]
+    SecretRemove(#[n(0)] String),
+    /// A user changes the links of a service. `links` maps each link's name to its new target. `None` removes the link.
+    #[n(11)]
+    Links {
+        #[n(0)]
+        service: String,
+        #[n(1)]
+        links: BTreeMap<String, Option<LinkTarget>>,
+    },
+    /// Stores a version, and makes it the one whose script the leader runs. The leader makes this change from `Op::Apply`.
+    #[n(12)]
+    Apply(#[n(0)] Box<Version>),
+    /// Makes the stored version with this number the one whose script the leader runs.
+    #[n(13)]
+    ReturnTo(#[n(0)] u32),
+    /// A rollback by a deploy certificate with these rights. The leader makes this change from `ReturnTo` or `ModulesRollback`.
+    #[n(14)]
+    LimitedReturn {
+        #[n(0)]
+        number: Option<u32>,
+        #[n(1)]
+        rights: Rights,
+    },
+    /// These three follow the order of `after` among the services.
+    #[n(260)]
+    ServicesStop(#[n(0)] Vec<String>),
+    #[n(261)]
+    ServicesStart(#[n(0)] Vec<String>),
+    #[n(262)]
+    ServicesRemove(#[n(0)] Vec<String>),
+    #[n(20)]
+    DeployReport(#[n(0)] DeployReport),
+    #[n(21)]
+    DeployWish(#[n(0)] DeployWish),
+    #[n(22)]
+    DeployPass(#[n(0)] Pass),
+    /// The nodes try the project's ports again that they have found in use.
+    #[n(23)]
+    PortsRetry,
+    /// Like `SecretSet`, for several secrets at one moment. The leader makes this change from `Op::SecretsSet`.
+    #[n(24)]
+    SecretsSet(#[n(0)] BTreeMap<String, ByteVec>),
+    /// These secrets get their previous values.
+    #[n(25)]
+    SecretsRollback(#[n(0)] Vec<String>),
+    /// The leader makes this change from `Op::Run`.
+    #[n(26)]
+    Run(#[n(0)] Box<Run>),
+    /// These services get new containers.
+    #[n(27)]
+    ServicesRecreate(#[n(0)] Vec<String>),
+}
+
+/// `disco run` with a declaration of its own.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Run {
+    #[n(0)]
+    pub service: String,
+    #[n(1)]
+    pub spec: ServiceSpec,
+    /// Encrypted. They have names that no other secret has, and end with the run.
+    #[n(2)]
+    pub secrets: BTreeMap<String, ByteVec>,
+    /// The task opens the public ports of the service.
+    #[n(3)]
+    pub has_ports: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct LinkTarget {
+    #[n(0)]
+    pub service: String,
+    /// The value of the variable `NAME_PORT`. `None`: the service's first port.
+    #[n(1)]
+    pub port: Option<u16>,
+}
+
+impl ProjectChange {
+    pub(crate) fn topic(&self, project: Project) -> Topic {
+        use self::ProjectChange::*;
+        match self {
+            KvSet { .. } | KvDelete(_) => Topic::Keys(project),
+            ModulesPut(_) | ModulesRollback | ReturnTo(_) | PortsRetry => Topic::Modules(project),
+            ServiceSet { .. } => Topic::Service(project),
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => Topic::Cluster,
+            DeployReport(_) => Topic::Modules(project),
+            // A git server also has commits that nobody has accepted, like those of forks.
+            DeployWish(_) => Topic::Cluster,
+            DeployPass(_) => Topic::Leader,
+            Declare { .. } => Topic::Declaration(project),
+            Remove | SecretRemove(_) | SecretsRollback(_) | Links { .. } => Topic::Cluster,
+            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | SecretsSet(_) | Apply(_) | LimitedReturn { .. } | Run(_) => Topic::Leader,
+        }
+    }
+
+    pub(crate) fn kind(&self) -> u32 {
+        use self::ProjectChange::*;
+        match self {
+            Declare { declaration, .. } => declaration.kind().max(6),
+            ServiceSet { spec, .. } => spec.kind().max(6),
+            KvSet { .. } | KvDelete(_) | ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove => 6,
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => 8,
+            DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
+            SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
+            Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
+            Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
+            PortsRetry | SecretsSet(_) | SecretsRollback(_) | Run(_) | ServicesRecreate(_) => 9,
+        }
+    }
+
+    pub(crate) fn adds(&self) -> bool {
+        use self::ProjectChange::*;
+        match self {
+            KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } | Apply(_) => true,
+            SecretsSet(_) | Run(_) => true,
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => false,
+            DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => false,
+            KvDelete(_)
+            | ModulesRollback
+            | ScriptError(_)
+            | ScriptLed(_)
+            | Remove
+            | SecretRemove(_)
+            | ReturnTo(_)
+            | LimitedReturn { .. } => false,
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! `cluster.deploy`: keeps a project at the newest commit of a git repository.
+//!
+//! It declares a service of the first project. The task of that service asks the git server, runs `disco apply`, and reports both. The
+//! state decides which commit is next.
+
+pub use super::deploy_record::{Attempt, DeployRecord, Fault, Pass, Pin, Source};
+use super::{permissions::Rights, project::Project, secret::SecretValue};
+use crate::{
+    base::ids::{ClusterId, NodeId},
+    cluster::authority::Certificate,
+    network::public::PublicName,
+};
+use alloc::{format, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The name of the service is this and the name of the project.
+pub const SERVICE_PREFIX: &str = "deploy-";
+pub const WEBHOOKS: &str = "/.disco/deploy/";
+/// The task's variable with its [`Briefing`], in hexadecimal.
+pub const BRIEFING_VARIABLE: &str = "DEPLOY_BRIEFING";
+pub const LOGIN_VARIABLE: &str = "DEPLOY_LOGIN";
+pub const WEBHOOK_VARIABLE: &str = "DEPLOY_WEBHOOK";
+/// `disco apply` gets the task's variables that begin with this, without it.
+pub const APPLY_PREFIX: &str = "APPLY_";
+/// How much of the log of a failed commit the state keeps.
+pub const LOG_BYTES_KEPT: usize = 4096;
+
+pub fn service_of(project: &Project) -> String {
+    format!("{SERVICE_PREFIX}{}", project.name())
+}
+
+/// Whether this is the whole id of a commit, with SHA-1 or SHA-256.
+pub fn is_commit(text: &str) -> bool {
+    matches!(text.len(), 40 | 64) && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+impl PublicName {
+    /// The ingress serves it on every host. The task checks the secret that follows in the path.
+    pub fn webhook(project: &Project) -> PublicName {
+        PublicName { host: String::new(), path: format!("{WEBHOOKS}{}", project.name()) }
+    }
+
+    pub fn is_webhook(&self) -> bool {
+        self.host.is_empty() && is_webhook_path(&self.path)
+    }
+}
+
+pub fn is_webhook_path(path: &str) -> bool {
+    path.starts_with(WEBHOOKS)
+}
+
+impl Source {
+    pub fn project(&self) -> Project {
+        Project::of(&format!("{}/", self.project))
+    }
+
+    pub fn rights(&self) -> Rights {
+        Rights::parse(&self.allow).unwrap_or_default()
+    }
+}
+
+/// What the task tells the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum DeployReport {
+    #[n(0)]
+    Head(#[n(0)] String),
+    #[n(1)]
+    GitError(#[n(0)] String),
+    #[n(2)]
+    Begin(#[n(0)] String),
+    #[n(3)]
+    End {
+        /// See [`Attempt::index`].
+        #[n(0)]
+        attempt: u64,
+        #[n(1)]
+        fault: Option<Fault>,
+    },
+}
+
+/// What `disco deploy` asks for.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum DeployWish {
+    #[n(0)]
+    Retry,
+    #[n(1)]
+    Pin(#[n(0)] String),
+    #[n(2)]
+    Unpin,
+}
+
+/// What the task gets with its order, as a secret.
+#[derive(Clone, Debug, Encode, Decode)]
+pub struct Briefing {
+    #[n(0)]
+    pub source: Source,
+    #[n(1)]
+    pub cluster: (ClusterId, String),
+    /// With their addresses.
+    #[n(2)]
+    pub managers: Vec<(NodeId, String)>,
+    #[n(3)]
+    pub authorities: Vec<Certificate>,
+    #[n(4)]
+    pub certificate: Certificate,
+    /// PKCS#8 DER.
+    #[n(5)]
+    pub key: SecretValue,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeployView {
+    pub git: String,
+    pub branch: String,
+    pub record: DeployRecord,
+    /// Whether a task runs with the newest options.
+    pub is_watched: bool,
+}

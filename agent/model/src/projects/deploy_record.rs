@@ -1,0 +1,162 @@
+//! What a service stores for `cluster.deploy` (see `deploy`). Projects and rights build on services, so they are plain text here.
+
+use crate::base::{
+    ids::TaskNumber,
+    units::{duration, option},
+};
+use alloc::{string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The options of `cluster.deploy`. Its secrets are variables of the service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Source {
+    #[n(0)]
+    pub project: String,
+    #[n(1)]
+    pub git: String,
+    /// Empty: the repository's own.
+    #[n(2)]
+    pub branch: String,
+    #[n(3)]
+    pub folder: String,
+    /// One `TYPE KEY` in each line.
+    #[n(4)]
+    pub host_keys: String,
+    /// PEM. Empty: the usual authorities.
+    #[n(5)]
+    pub ca: String,
+    #[n(6)]
+    pub every_ms: u64,
+    #[n(7)]
+    pub allow: String,
+    /// The Compose file, below `folder`. Empty: it is looked for, if there is no cluster.js.
+    #[n(8)]
+    pub compose: String,
+}
+
+impl Source {
+    pub(crate) fn options(&self) -> [(String, Vec<String>); 8] {
+        let Source { project: _, git, branch, folder, host_keys, ca, every_ms, allow, compose } = self;
+        let every = &duration(*every_ms);
+        [
+            ("git", git),
+            ("branch", branch),
+            ("folder", folder),
+            ("host_key", host_keys),
+            ("ca", ca),
+            ("every", every),
+            ("allow", allow),
+            ("compose", compose),
+        ]
+        .map(|(name, text)| option(name, text.lines().map(String::from)))
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct DeployRecord {
+    /// The newest commit of the branch.
+    #[n(0)]
+    pub head: Option<String>,
+    /// Why the last poll has failed.
+    #[n(1)]
+    pub git_error: Option<String>,
+    /// Nothing begins before the next poll, which is due at once.
+    #[n(2)]
+    pub awaits_poll: bool,
+    #[n(3)]
+    pub pin: Option<Pin>,
+    /// It stays if it is cut short, until the next one begins.
+    #[n(4)]
+    pub building: Option<Attempt>,
+    /// The commit that needs no further attempt.
+    #[n(5)]
+    pub settled: Option<String>,
+    #[n(6)]
+    pub deployed: Option<String>,
+    #[n(7)]
+    pub failed: Option<(String, Fault)>,
+    /// The version to which the project returns if the attempt fails.
+    #[n(8)]
+    pub fallback: Option<u32>,
+    #[n(9)]
+    pub pass: Option<Pass>,
+    /// Somebody has applied a version since the last attempt began.
+    #[n(10)]
+    pub is_by_hand: bool,
+}
+
+impl DeployRecord {
+    pub fn wanted(&self) -> Option<&String> {
+        match &self.pin {
+            Some(Pin::Commit(commit)) => Some(commit),
+            Some(Pin::Version(_)) => None,
+            None => self.head.as_ref(),
+        }
+    }
+
+    /// The commit with which an idle task begins.
+    pub fn next(&self) -> Option<&String> {
+        self.wanted().filter(|wanted| Some(*wanted) != self.settled.as_ref() && !self.awaits_poll && self.git_error.is_none())
+    }
+
+    /// Like `start_over`, but a version that was applied by hand stays until another commit comes.
+    pub fn reconsider(&mut self) {
+        self.awaits_poll = true;
+        if !self.is_by_hand || self.building.is_some() {
+            self.start_over();
+        }
+    }
+
+    /// Ends the attempt, and asks for a new one even if the commit is the same.
+    pub fn start_over(&mut self) {
+        (self.building, self.settled, self.awaits_poll) = (None, None, true);
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Pin {
+    #[n(0)]
+    Commit(#[n(0)] String),
+    /// By a rollback.
+    #[n(1)]
+    Version(#[n(0)] u32),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Attempt {
+    /// Of the log entry with which it began.
+    #[n(0)]
+    pub index: u64,
+    #[n(1)]
+    pub commit: String,
+    /// 1 for the first attempt at this commit.
+    #[n(2)]
+    pub tries: u32,
+    /// The id of the first event after its beginning.
+    #[n(3)]
+    pub first_event: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Fault {
+    #[n(0)]
+    pub why: String,
+    /// The last lines.
+    #[n(1)]
+    pub log: String,
+    /// The commit may not be to blame.
+    #[n(2)]
+    pub is_cut_short: bool,
+}
+
+/// The deploy certificate of one task. Nodes accept it only while that task is wanted.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Pass {
+    #[n(0)]
+    pub task: TaskNumber,
+    /// The public key.
+    #[cbor(n(1), with = "minicbor::bytes")]
+    pub key: Vec<u8>,
+    #[cbor(n(2), with = "minicbor::bytes")]
+    pub certificate: Vec<u8>,
+}

@@ -1,0 +1,163 @@
+//! The lines of a plan: what `disco apply` would change. Names are without their project.
+
+use crate::{
+    base::{
+        codes::coded,
+        units::{rough, size},
+    },
+    network::open_port::OpenPort,
+};
+use alloc::{
+    format,
+    string::{String, ToString},
+    vec::Vec,
+};
+
+coded! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum PlannedChange {
+        /// `changes` has a text for each of the `options`, like `replicas 2 -> 3`.
+        ClusterChanged = "cluster_changed" { options: Vec<String>, changes: Vec<String> },
+        ServiceAdded = "service_added" { service: String, replicas: String, program: String, notes: Vec<String> },
+        ServiceChanged = "service_changed" { service: String, options: Vec<String>, changes: Vec<String>, notes: Vec<String>, lost: Option<String> },
+        ServiceRemoved = "service_removed" { service: String, tasks: usize, lost: Option<String> },
+        /// The tasks will run as another Unix user after a step other than `disco apply`.
+        UserChanges = "user_changes" { service: String, when: String, cannot: Option<String> },
+        /// The secrets that come from one Compose file. `by_hand`: those of `changed` that `disco secret set` has set.
+        SecretsChanged = "secrets_changed" {
+            stack: String, added: Vec<String>, changed: Vec<String>, by_hand: Vec<String>, removed: Vec<String>, restarts: Vec<String>
+        },
+        /// Variables whose values come from the shell of `disco`.
+        ShellRead = "shell_read" { variables: Vec<String> },
+        /// A file outside of the project folder.
+        FileRead = "file_read" { path: String },
+        FilesHeld = "files_held" { path: String, files: String },
+        /// What `disco apply` makes this image from has changed since it was sent.
+        SourceChanged = "source_changed" { image: String },
+        KeyAdded = "key_added" { key: String, value: String },
+        KeyChanged = "key_changed" { key: String, from: String, to: String },
+        CopiesChanged = "copies_changed" { bucket: Option<String>, endpoint: Option<String>, rate: u64, kept_ms: u64 },
+        VolumeCopiesChanged = "volume_copies_changed" { volume: String, options: String },
+        VolumeMerged = "volume_merged" { volume: String, into: String, below: String },
+        VolumeResized = "volume_resized" { volume: String, from: Option<u64>, to: Option<u64>, restarts: bool },
+        DiskDeclared = "disk_declared" { volume: String, gib: u32 },
+        /// What `nodes.max` machines cost, if the folder knows it.
+        HighestPrice = "highest_price" { nodes: u32, price: Option<String> },
+        PortOpened = "port_opened" { port: u16, udp: bool },
+        PortClosed = "port_closed" { port: u16, udp: bool },
+        /// The largest disk that the nodes' role at AWS may create; 0: none.
+        DiskLimitChanged = "disk_limit_changed" { from_gib: u32, to_gib: u32 },
+        /// The bucket of `to: "s3"`. `disco` makes it before it applies the script.
+        BucketAdded = "bucket_added" { bucket: String },
+        /// Something at the provider was changed without the cluster.
+        Drift = "drift" { what: String },
+    }
+}
+
+use PlannedChange::*;
+
+impl PlannedChange {
+    /// `+` (new), `~` (changed), `-` (removed), or `!` for what `disco apply` does not change.
+    pub fn sign(&self) -> char {
+        match self {
+            ServiceRemoved { .. } | PortClosed { .. } | DiskLimitChanged { to_gib: 0, .. } => '-',
+            ServiceAdded { .. } | KeyAdded { .. } | PortOpened { .. } | DiskLimitChanged { from_gib: 0, .. } => '+',
+            BucketAdded { .. } => '+',
+            SecretsChanged { changed, removed, .. } if changed.is_empty() && removed.is_empty() => '+',
+            SecretsChanged { added, changed, .. } if added.is_empty() && changed.is_empty() => '-',
+            UserChanges { .. } | Drift { .. } | ShellRead { .. } | FileRead { .. } | HighestPrice { .. } => '!',
+            _ => '~',
+        }
+    }
+
+    /// What changes, for people: `service web`.
+    pub fn subject(&self) -> String {
+        match self {
+            ClusterChanged { .. } => "cluster".into(),
+            ServiceAdded { service, .. }
+            | ServiceChanged { service, .. }
+            | ServiceRemoved { service, .. }
+            | UserChanges { service, .. } => {
+                format!("service {service}")
+            }
+            SecretsChanged { stack, .. } => format!("secrets of {stack}"),
+            ShellRead { .. } => "from the shell".into(),
+            HighestPrice { .. } => "highest price".into(),
+            FileRead { .. } => "from outside of the folder".into(),
+            FilesHeld { path, .. } => format!("files {path}"),
+            SourceChanged { image } => format!("image {image}"),
+            KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
+            CopiesChanged { .. } => "copies of volumes".into(),
+            VolumeCopiesChanged { volume, .. }
+            | VolumeMerged { volume, .. }
+            | VolumeResized { volume, .. }
+            | DiskDeclared { volume, .. } => {
+                format!("volume {volume}")
+            }
+            PortOpened { port, udp } | PortClosed { port, udp } => OpenPort { port: *port, udp: *udp }.to_string(),
+            DiskLimitChanged { .. } => "nodes' role".into(),
+            BucketAdded { bucket } => format!("bucket {bucket}"),
+            Drift { .. } => "drift".into(),
+        }
+    }
+
+    /// How it changes, for people: `replicas 2 -> 3`.
+    pub fn detail(&self) -> String {
+        let with = |first: String, notes: &[String]| notes.iter().fold(first, |text, note| text + "; " + note);
+        match self {
+            ClusterChanged { changes, .. } => changes.join(", "),
+            ServiceAdded { replicas, program, notes, .. } => with(format!("{replicas} of `{program}`"), notes),
+            ServiceChanged { changes, notes, .. } => with(changes.join(", "), notes),
+            ServiceRemoved { tasks, lost, .. } => {
+                let stop = match tasks {
+                    0 => String::new(),
+                    1 => "1 task stops".into(),
+                    many => format!("{many} tasks stop"),
+                };
+                with(stop, lost.as_ref().map(|lost| format!("its files in {lost} are lost")).as_slice())
+            }
+            UserChanges { when, cannot: Some(cannot), .. } => format!("{when}: then it cannot {cannot}"),
+            UserChanges { when: text, .. }
+            | KeyAdded { value: text, .. }
+            | VolumeCopiesChanged { options: text, .. }
+            | FileRead { path: text }
+            | Drift { what: text } => text.clone(),
+            SecretsChanged { added, changed, by_hand, removed, restarts, .. } => {
+                let lists = [
+                    ("new:", added),
+                    ("another value:", changed),
+                    ("this undoes `disco secret set` of", by_hand),
+                    ("kept only while a service or the stack's data needs them:", removed),
+                    ("restarts", restarts),
+                ];
+                let lists = lists.iter().filter(|(_, names)| !names.is_empty());
+                lists.map(|(words, names)| format!("{words} {}", names.join(", "))).collect::<Vec<_>>().join("; ")
+            }
+            ShellRead { variables } => variables.join(", "),
+            HighestPrice { nodes, price } => {
+                format!("{nodes} machines, {}", price.as_deref().unwrap_or("at a price unknown to this folder"))
+            }
+            FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
+            SourceChanged { .. } => "its source has changed".into(),
+            KeyChanged { from, to, .. } => format!("{from} -> {to}"),
+            CopiesChanged { bucket, endpoint, rate, kept_ms } => {
+                let to = bucket.as_ref().zip(endpoint.as_ref()).map_or("another node".into(), |(path, at)| format!("s3://{path} at {at}"));
+                format!("to {to}, at most {} a second, kept for {}", size(*rate), rough(*kept_ms))
+            }
+            VolumeMerged { into, below, .. } => {
+                format!("its services stop, and its files are copied to /{below} in the volume `{into}`; then it is given up")
+            }
+            VolumeResized { from, to, restarts, .. } => {
+                let [from, to] = [from, to].map(|bytes| bytes.map_or("none".into(), size));
+                format!("size {from} -> {to}{}", if *restarts { "; its services restart" } else { "" })
+            }
+            DiskDeclared { gib, .. } => format!("a disk of {gib} GiB, for which AWS charges"),
+            PortOpened { .. } => "open to everybody".into(),
+            PortClosed { .. } => "no service wants it open".into(),
+            BucketAdded { .. } => "made private and with versions unless it exists; the nodes' role may use it; AWS charges for it".into(),
+            DiskLimitChanged { to_gib: 0, .. } => "may not create or move disks".into(),
+            DiskLimitChanged { from_gib: 0, to_gib } => format!("may create and move disks of up to {to_gib} GiB"),
+            DiskLimitChanged { from_gib, to_gib } => format!("may create and move disks of up to {to_gib} GiB, instead of {from_gib} GiB"),
+        }
+    }
+}

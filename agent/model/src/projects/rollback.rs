@@ -1,0 +1,119 @@
+//! What the cluster stores so that it can take back an update that fails, and which services it does that for.
+
+use crate::{
+    base::codec::fingerprint_of,
+    services::{
+        container::{LocalFiles, MountSource},
+        health::Check,
+        service::ServiceSpec,
+    },
+};
+use alloc::{string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// What has begun the newest update of a service, and so what is taken back if it fails.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum UpdateOrigin {
+    /// The version of its project with this number. `is_new`: that version has added the service.
+    #[n(0)]
+    Apply {
+        #[n(0)]
+        number: u32,
+        #[n(1)]
+        is_new: bool,
+    },
+    /// A person has set these secrets.
+    #[n(1)]
+    Secrets(#[n(0)] Vec<String>),
+    /// The cluster itself, after a failure.
+    #[n(2)]
+    WentBack,
+}
+
+/// A version that has failed, so that the cluster has returned to an earlier one.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct FailedVersion {
+    /// See `ModuleSet::version`.
+    #[n(0)]
+    pub version: u64,
+    #[n(1)]
+    pub number: u32,
+    /// The full name of the service that has failed. Empty: its commit has failed in another way.
+    #[n(2)]
+    pub service: String,
+    #[n(3)]
+    pub why: String,
+    /// The task whose log may say more, like `web.7`.
+    #[n(4)]
+    pub task: Option<String>,
+    #[n(5)]
+    pub is_of_commit: bool,
+}
+
+/// Why a service stays on its new image although it should go back.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ChangedData {
+    /// The volumes on which the new image has run.
+    #[n(0)]
+    pub volumes: Vec<String>,
+    /// A person has restored one of several, so the new image must not start again either.
+    #[n(1)]
+    pub is_being_restored: bool,
+}
+
+/// An image that has run on a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Writer {
+    #[n(0)]
+    pub service: String,
+    /// See [`ServiceSpec::image_fingerprint`].
+    #[n(1)]
+    pub image: u64,
+    /// When it first ran there. 0: before the cluster recorded that.
+    #[n(2)]
+    pub since_ms: u64,
+}
+
+impl ServiceSpec {
+    /// Whether a new task that fails takes its service back. By default it does if a check, a port or a migration shows the failure.
+    pub fn goes_back(&self) -> bool {
+        let by_default = self.update.rollback || self.public.is_some() || self.before.is_some();
+        !self.refuses_rollback() && by_default
+    }
+
+    /// Whether a new task that fails takes back the apply or the secret that it came with. A container of Compose often ends a few times
+    /// until its database is ready, so that alone is no failure.
+    pub fn takes_change_back(&self) -> bool {
+        self.goes_back() || !(self.refuses_rollback() || self.is_of_compose())
+    }
+
+    /// In the spec of an earlier release, `rollback: false` shows only beside a check.
+    fn refuses_rollback(&self) -> bool {
+        let has_check = self.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != Check::Off);
+        !self.update.rollback && (has_check || self.update.written_rollback.is_some())
+    }
+
+    /// An update that takes longer has failed. A task that may take long to start gets that time.
+    pub fn update_deadline_ms(&self) -> u64 {
+        self.update.deadline_ms.max(self.health.as_ref().and_then(|health| health.grace_ms).unwrap_or(0))
+    }
+
+    /// Equal for specs that run the same image.
+    pub fn image_fingerprint(&self) -> Option<u64> {
+        let image = &self.container.as_ref()?.image;
+        Some(image.digest.map_or_else(|| fingerprint_of(&image.name), |digest| fingerprint_of(&digest)))
+    }
+
+    /// A writable `./folder` whose content differs from that in `other`. The tasks of both specs share its volume.
+    pub fn edited_folder(&self, other: &ServiceSpec) -> Option<&str> {
+        let is_edited = |own: &&LocalFiles| other.written_folders().any(|old| old.path == own.path && old.fingerprint != own.fingerprint);
+        self.written_folders().find(is_edited).map(LocalFiles::written_path)
+    }
+
+    fn written_folders(&self) -> impl Iterator<Item = &LocalFiles> {
+        self.container.iter().flat_map(|container| &container.mounts).filter_map(|mount| match &mount.source {
+            MountSource::Local(files) if files.volume.is_some() => Some(files),
+            _ => None,
+        })
+    }
+}

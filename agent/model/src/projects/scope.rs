@@ -1,0 +1,106 @@
+//! Which services a version concerns, and what they share with other projects.
+//!
+//! `disco` writes this as the module [`MODULE`], so it is stored with the version. Earlier releases ignore it.
+
+use super::version::SealedSecrets;
+use crate::services::{health::Milestone, service::ServiceSpec};
+use alloc::{
+    borrow::ToOwned,
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+};
+use minicbor::{Decode, Encode};
+
+/// The names of users' modules never begin with a dot.
+pub const MODULE: &str = ".scope";
+
+/// All names are as written in the project.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Scope {
+    /// Unless this is empty, all other services stay as they are, or stay absent.
+    pub only: BTreeSet<String>,
+    /// These stay as they are if the script does not declare them.
+    pub stay: BTreeSet<String>,
+    /// The services of `only` wait for no other service.
+    pub ignores_order: bool,
+    /// A tag that a service of the project runs is not looked up again.
+    pub keeps_images: bool,
+    /// The networks that belong to the cluster.
+    pub networks: BTreeSet<String>,
+    /// The volumes that another project may have.
+    pub volumes: BTreeSet<String>,
+    /// What Docker's API says about a service beyond its declaration: a line of JSON with `name`, `labels` and `expose`.
+    pub descriptions: BTreeMap<String, String>,
+}
+
+/// The services that a version has left as they were, with their secrets. A rollback to that version brings them back.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Untouched {
+    #[n(0)]
+    pub services: BTreeMap<String, ServiceSpec>,
+    #[n(1)]
+    pub secrets: SealedSecrets,
+}
+
+impl Scope {
+    /// Unknown lines are skipped.
+    pub fn parse(text: &str) -> Scope {
+        let mut scope = Scope::default();
+        for line in text.lines() {
+            let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
+            match word {
+                "only" => _ = scope.only.insert(rest.to_owned()),
+                "stay" => _ = scope.stay.insert(rest.to_owned()),
+                "network" => _ = scope.networks.insert(rest.to_owned()),
+                "volume" => _ = scope.volumes.insert(rest.to_owned()),
+                "ignore-order" => scope.ignores_order = true,
+                "keep-images" => scope.keeps_images = true,
+                "describe" => scope.descriptions.extend(rest.split_once(' ').map(|(name, json)| (name.to_owned(), json.to_owned()))),
+                _ => {}
+            }
+        }
+        scope
+    }
+
+    pub fn text(&self) -> String {
+        let sets = [("only", &self.only), ("stay", &self.stay), ("network", &self.networks), ("volume", &self.volumes)];
+        let names = sets.into_iter().flat_map(|(word, names)| names.iter().map(move |name| format!("{word} {name}\n")));
+        let flags = [("ignore-order\n", self.ignores_order), ("keep-images\n", self.keeps_images)];
+        let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(line, _)| line.to_owned());
+        names.chain(flags).chain(self.descriptions.iter().map(|(name, json)| format!("describe {name} {json}\n"))).collect()
+    }
+
+    /// Whether a service stays as it is, given that the narrowed declaration lacks it.
+    pub fn leaves(&self, service: &str) -> bool {
+        !self.only.is_empty() || self.stay.contains(service)
+    }
+
+    /// Drops the declared services that the version does not concern, so that their images and files are not needed.
+    pub fn narrow(&self, services: &mut BTreeMap<String, ServiceSpec>) {
+        services.retain(|name, _| self.only.is_empty() || self.only.contains(name));
+        for spec in services.values_mut().filter(|_| self.ignores_order) {
+            let is_concerned = |name: &String, _: &mut Milestone| self.only.contains(name);
+            spec.after.iter_mut().for_each(|after| after.retain(is_concerned));
+            spec.after.take_if(|after| after.is_empty());
+            spec.restart_with = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::projects::script::ModuleSet;
+
+    #[test]
+    fn a_scope_is_read_as_it_was_written_but_only_from_kind_9_on() {
+        let one = |name: &str| BTreeSet::from([name.to_owned()]);
+        let descriptions = [("web".to_owned(), r#"{"name": "a b"}"#.to_owned())].into();
+        let (only, stay, networks, volumes) = (one("web"), one("db"), one("proxy"), one("media"));
+        let scope = Scope { only, stay, ignores_order: true, keeps_images: true, networks, volumes, descriptions };
+        let set = ModuleSet { files: [(MODULE.to_owned(), scope.text() + "newer words\n")].into(), ..ModuleSet::default() };
+        assert_eq!(set.scope(), Scope::default());
+        assert_eq!(ModuleSet { kind: Some(9), ..set }.scope(), scope);
+    }
+}

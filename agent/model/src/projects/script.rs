@@ -1,0 +1,347 @@
+//! What the cluster stores about a script: its modules, what it declared and what it registered.
+
+use super::{
+    builds::BuildOptions,
+    permissions::Rights,
+    project::Project,
+    rollback::FailedVersion,
+    scope,
+    scope::{Scope, Untouched},
+    version::SealedSecrets,
+};
+use crate::{
+    base::digest::Digest,
+    cluster::settings::SettingsChange,
+    services::service::ServiceSpec,
+    volumes::{
+        backup_options::{Backups, Bucket},
+        local_volumes::LocalVolumes,
+    },
+};
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    string::String,
+    vec::Vec,
+};
+use minicbor::{Decode, Encode};
+
+/// A stored version of a project (see `version`). Before kind 8 it has only the modules.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ModuleSet {
+    /// Log index of the command that contained these modules.
+    #[n(0)]
+    pub version: u64,
+    #[n(1)]
+    pub pushed_ms: u64,
+    /// The source of each module, by its path inside the folder. The entry point is `cluster.js`.
+    #[n(2)]
+    pub files: BTreeMap<String, String>,
+    /// The number that people see: 1, 2, 3. It stays if the same version is applied again. See [`ScriptRecord::numbered`].
+    #[n(3)]
+    pub number: Option<u32>,
+    /// The number of the version that was in force when this one came; if none was, of one that had not failed yet.
+    #[n(4)]
+    pub previous: Option<u32>,
+    /// Set when its declaration first takes effect.
+    #[n(5)]
+    pub was_in_force: Option<bool>,
+    /// `None`: an earlier release has applied it, and has set the secrets one by one.
+    #[n(6)]
+    pub secrets: Option<SealedSecrets>,
+    /// The images of its services, by their names in the cluster. A name that is missing here is looked up anew.
+    #[n(7)]
+    pub images: Option<BTreeMap<String, Digest>>,
+    /// `None`: whoever applied it may do everything.
+    #[n(8)]
+    pub rights: Option<Rights>,
+    /// The newest commit from which `cluster.deploy` has made it.
+    #[n(9)]
+    pub commit: Option<String>,
+    /// The newest kind of command that was allowed when it was applied, from kind 9 on. Its script keeps the rules of that time.
+    #[n(10)]
+    pub kind: Option<u32>,
+    /// The name of the certificate that has applied it, or the author of its commit.
+    #[n(11)]
+    pub author: Option<String>,
+    /// The first line of its commit's message.
+    #[n(12)]
+    pub subject: Option<String>,
+    /// Why the update of one of its services has failed.
+    #[n(13)]
+    pub failure: Option<String>,
+    /// By service: the newer images that `disco service update` had chosen when another version came.
+    #[n(14)]
+    pub updated_images: Option<BTreeMap<String, Digest>>,
+    /// Set when it first takes effect, if its `Scope` leaves services as they are.
+    #[n(15)]
+    pub untouched: Option<Box<Untouched>>,
+}
+
+impl ModuleSet {
+    /// A version from before kind 9 has none.
+    pub fn scope(&self) -> Scope {
+        self.files.get(scope::MODULE).filter(|_| self.kind.is_some()).map(|text| Scope::parse(text)).unwrap_or_default()
+    }
+}
+
+/// The replicated record of one project's script.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ScriptRecord {
+    /// Newest last, at most `limits::VERSIONS_KEPT`.
+    #[n(0)]
+    pub sets: VecDeque<ModuleSet>,
+    /// The version of the active modules; 0: none.
+    #[n(1)]
+    pub version: u64,
+    /// The version whose `configure` was last applied, and the digest of what it declared.
+    #[n(2)]
+    pub applied: u64,
+    #[n(3)]
+    pub digest: u64,
+    /// Why the script's newest run failed, with file and line; empty if it did not fail.
+    #[n(4)]
+    pub error: String,
+    /// Highest term in which `leader()` completed.
+    #[n(5)]
+    pub led_term: u64,
+    /// Keys last declared by `configure`.
+    #[n(6)]
+    pub keys: BTreeMap<String, String>,
+    /// The images that `configure` last declared, by their names. `None`: it declared none.
+    #[n(7)]
+    pub images: Option<BTreeMap<String, Digest>>,
+    /// See [`Declaration::backups`].
+    #[n(8)]
+    pub backups: Option<Box<Backups>>,
+    /// The paths beside cluster.js that have volumes. `None`: the modules were last applied with a release before kind 8. They then keep
+    /// declaring what they declared there, so that an upgrade changes no service.
+    #[n(9)]
+    pub local_volumes: Option<LocalVolumes>,
+    /// Set if a rollback has chosen `version` (kind 8).
+    #[n(10)]
+    pub is_return: Option<bool>,
+    /// The volumes of each stack that has secrets (kind 8). Its secrets stay as long as one of them has data.
+    #[n(11)]
+    pub stack_volumes: Option<BTreeMap<String, BTreeSet<String>>>,
+    /// The `ModuleSet::number` of the version whose declaration the services follow (kind 8).
+    #[n(12)]
+    pub number_in_force: Option<u32>,
+    /// The rights of the deploy certificate whose rollback has chosen `version` (kind 8).
+    #[n(13)]
+    pub return_rights: Option<Rights>,
+    /// See [`Declaration::builds`].
+    #[n(15)]
+    pub builds: Option<Box<BuildOptions>>,
+    /// Set if the cluster itself has chosen `version` (kind 9).
+    #[n(16)]
+    pub failed: Option<Box<FailedVersion>>,
+}
+
+impl ScriptRecord {
+    pub fn current(&self) -> Option<&ModuleSet> {
+        self.sets.iter().find(|s| s.version == self.version)
+    }
+
+    /// The rights with which the script of `version` runs.
+    pub fn rights(&self) -> Option<Rights> {
+        Rights::common(self.current()?.rights, self.return_rights)
+    }
+
+    /// The version whose declaration the services follow.
+    pub fn in_force(&self) -> Option<&ModuleSet> {
+        self.sets.iter().find(|set| if set.number.is_some() { set.number == self.number_in_force } else { set.version == self.applied })
+    }
+
+    /// The versions with their numbers. Those of earlier releases are counted from 1, and get these numbers with the next apply.
+    pub fn numbered(&self) -> impl Iterator<Item = (u32, &ModuleSet)> {
+        (1..).zip(&self.sets).map(|(place, set)| (set.number.unwrap_or(place), set))
+    }
+
+    /// The number of [`ScriptRecord::in_force`] that people see.
+    pub fn shown_number(&self) -> Option<u32> {
+        let in_force = self.in_force()?.version;
+        self.numbered().find(|(_, set)| set.version == in_force).map(|(number, _)| number)
+    }
+
+    pub fn with_number(&self, number: u32) -> Option<&ModuleSet> {
+        self.numbered().find(|(known, _)| *known == number).map(|(_, set)| set)
+    }
+
+    /// The number of the version that a rollback from `set` returns to.
+    pub fn previous_of(&self, set: &ModuleSet) -> Option<u32> {
+        // `disco apply || disco apply --rollback` must not go back twice.
+        if set.version == self.version && self.failed.as_ref().is_some_and(|failed| !failed.is_of_commit) {
+            return set.number;
+        }
+        let earlier = || self.numbered().take_while(|(_, other)| other.version != set.version).last().map(|(number, _)| number);
+        let has_failed = set.version == self.version && set.number != self.number_in_force && !self.error.is_empty();
+        if set.number.is_some() { self.number_in_force.filter(|_| has_failed).or(set.previous) } else { earlier() }
+    }
+
+    /// The version that a rollback returns to.
+    pub fn before(&self) -> Option<&ModuleSet> {
+        self.with_number(self.previous_of(self.current()?)?)
+    }
+}
+
+/// What a project's `configure` declared. The daemon records the calls that `configure` makes, without carrying them out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Declaration {
+    #[n(0)]
+    pub services: BTreeMap<String, ServiceSpec>,
+    #[n(1)]
+    pub keys: BTreeMap<String, String>,
+    /// The cluster's options that `init()` returned: they override those of client.js.
+    #[n(2)]
+    #[cbor(default)]
+    pub settings: SettingsChange,
+    /// The sizes of volumes, and how they are copied. `None`: the script says nothing about this.
+    #[n(3)]
+    pub backups: Option<Box<Backups>>,
+    /// `cluster.builds()`, in the first project (kind 8).
+    #[n(5)]
+    pub builds: Option<Box<BuildOptions>>,
+    /// Those of `services` that do not come from the script, but stay as they are (`Scope`, kind 9).
+    #[n(6)]
+    pub untouched: Option<BTreeSet<String>>,
+}
+
+impl Declaration {
+    /// Returns the kind of a log command that contains this declaration.
+    pub fn kind(&self) -> u32 {
+        let is_new = self.backups.is_some() || self.settings.kind() >= 7;
+        let of_settings = if is_new { self.settings.kind().max(7) } else { 2 };
+        let of_volumes = self.backups.iter().filter(|backups| backups.has_volumes_of_kind_8() || backups.own_bucket().is_some()).map(|_| 8);
+        let of_rest = [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9)].into_iter().flatten();
+        self.services.values().map(ServiceSpec::kind).chain(of_volumes).chain(of_rest).fold(of_settings, u32::max)
+    }
+
+    pub fn leaves(&self, service: &str) -> bool {
+        self.untouched.as_ref().is_some_and(|names| names.contains(service))
+    }
+
+    /// See [`Backups::own_bucket`].
+    pub fn own_bucket(&self) -> Option<&Bucket> {
+        self.backups.as_ref()?.own_bucket()
+    }
+
+    /// The images of the services, by their names.
+    pub fn images(&self) -> impl Iterator<Item = (&String, Digest)> {
+        let containers = self.services.iter().filter(|(name, _)| !self.leaves(name)).filter_map(|(_, spec)| spec.container.as_ref());
+        containers.filter_map(|container| Some((&container.image.name, container.image.digest?)))
+    }
+
+    /// The images that `disco apply` builds from files and folders beside cluster.js. The names are as written in cluster.js.
+    pub fn local_images(&self) -> BTreeSet<String> {
+        let names = self.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
+        names.filter(|name| name.starts_with("./")).cloned().collect()
+    }
+
+    /// The local files and folders (those beside cluster.js) whose content the declaration lacks. The names are as written in cluster.js.
+    pub fn missing_files(&self) -> BTreeSet<String> {
+        let containers = self.services.values().filter_map(|spec| spec.container.as_ref());
+        containers.flat_map(|container| container.missing_files()).map(String::from).collect()
+    }
+
+    /// Converts the names in this declaration to full names, which include the name of `project`. Also sets the lease of each service that
+    /// has a volume with the `on_loss` option.
+    pub fn with_full_names(self, project: &Project) -> Declaration {
+        let services = self.services.into_iter().map(|(name, mut spec)| {
+            if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
+                container.lease_ms = container.mounts.iter().filter_map(|mount| backups.of(mount.source.volume()?).restore_after_ms).min();
+            }
+            project.use_full_names(&mut spec);
+            (project.full_name(&name), spec)
+        });
+        let services = services.collect();
+        let mut backups = self.backups;
+        if let Some(backups) = &mut backups {
+            backups.volumes =
+                core::mem::take(&mut backups.volumes).into_iter().map(|(name, how)| (project.volume_name(&name), how)).collect();
+            backups.sizes = core::mem::take(&mut backups.sizes).into_iter().map(|(name, size)| (project.full_name(&name), size)).collect();
+            backups.disks = core::mem::take(&mut backups.disks).into_iter().map(|(name, gib)| (project.full_name(&name), gib)).collect();
+        }
+        Declaration { services, backups, ..self }
+    }
+}
+
+/// A function that the script registered with the daemon, numbered in the order of registration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Registration {
+    pub number: u32,
+    pub kind: RegistrationKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RegistrationKind {
+    /// `every(interval, …)`.
+    Every { interval_ms: u64 },
+    /// `cluster.on(event, …)`.
+    On { event: String },
+    /// `cluster.key(name).on("change", …)`.
+    Key { name: String },
+}
+
+/// One call of a project's script. The leader makes all calls except `follower()`, which runs on the node that stopped leading.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScriptCall {
+    pub project: Project,
+    pub modules: alloc::sync::Arc<ModuleSet>,
+    /// The script's writes carry this term: `apply` refuses them if the entry has another term.
+    pub term: u64,
+    pub hook: Hook,
+    pub images: KnownImages,
+}
+
+/// The images that the project's last declaration used.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KnownImages {
+    pub by_name: BTreeMap<String, Digest>,
+    /// True if these modules were applied before. The image names must then resolve to the same images as before.
+    pub stay: bool,
+    /// See `ModuleSet::images`.
+    pub pinned: BTreeMap<String, Digest>,
+    /// The images that users have pushed, by their full names. No registry is asked for them.
+    pub pushed: BTreeMap<String, Digest>,
+    /// The `VOLUME`s of the images that the project's services run, by the images' names.
+    pub volumes: BTreeMap<String, (Digest, Vec<String>)>,
+    /// The first port of each Compose service of the project, by its name in the project.
+    pub ports: BTreeMap<String, Option<u16>>,
+    /// See `ScriptRecord::local_volumes`.
+    pub local_volumes: Option<LocalVolumes>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Hook {
+    /// Runs init() and configure(), and records the calls that they make without carrying those out. The report contains
+    /// `ScriptReport::declared` and the registrations.
+    Configure,
+    Leader,
+    Follower,
+    /// A registered function; `argument` is JSON (an event, or a key's new value).
+    Registered {
+        number: u32,
+        argument: String,
+    },
+    /// An expression from `disco eval`. The report contains its `value`.
+    Eval {
+        expression: String,
+    },
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScriptReport {
+    pub declared: Option<Declaration>,
+    /// The option `build` as JSON, by the name of its image as in `Declaration::local_images`. Only `disco` needs it, so it is not stored.
+    pub builds: BTreeMap<String, String>,
+    pub registrations: Vec<Registration>,
+    /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire again after this call.
+    pub stopped: Vec<u32>,
+    /// What looks like a mistake in the script, for `disco plan`.
+    pub warnings: Vec<String>,
+    /// A plan has failed at an image of a registry for which the project has no login: the registry, and the error.
+    pub unresolved: Option<(String, String)>,
+    /// JSON (or, for `eval`, a printed form).
+    pub value: String,
+}

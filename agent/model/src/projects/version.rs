@@ -1,0 +1,112 @@
+//! One `disco apply` is one version of a project: its modules, the secrets of its Compose files, and the digests of its images. The digests
+//! of its files are in the modules (`local_files::LIST`).
+//!
+//! Storing a version changes no service and no secret. All of it takes effect with one later log entry, the declaration of its script.
+
+use super::{permissions::Rights, secret::SecretValue};
+use crate::{base::digest::Digest, cluster::admin::PublicKey};
+use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode, bytes::ByteVec};
+
+/// A secret that comes from a Compose file.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct StackSecret<Value> {
+    #[n(0)]
+    pub stack: String,
+    #[n(1)]
+    pub value: Value,
+}
+
+/// The encrypted secrets of a version, by their names.
+pub type SealedSecrets = BTreeMap<String, StackSecret<ByteVec>>;
+
+/// A version as `disco` sends it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Draft {
+    pub files: BTreeMap<String, String>,
+    pub secrets: BTreeMap<String, StackSecret<SecretValue>>,
+    /// The images that the plan has shown, by their names in the cluster.
+    pub images: BTreeMap<String, Digest>,
+    pub commit: Option<String>,
+    pub commit_author: Option<String>,
+    pub commit_subject: Option<String>,
+    /// The key of the client's certificate.
+    pub sender: Option<PublicKey>,
+}
+
+/// A version as the log has it. See `ModuleSet` for the fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Version {
+    #[n(0)]
+    pub files: BTreeMap<String, String>,
+    #[n(1)]
+    pub secrets: Option<SealedSecrets>,
+    #[n(2)]
+    pub images: Option<BTreeMap<String, Digest>>,
+    #[n(3)]
+    pub rights: Option<Rights>,
+    #[n(4)]
+    pub commit: Option<String>,
+    /// Kind 9.
+    #[n(5)]
+    pub author: Option<String>,
+    /// Kind 9.
+    #[n(6)]
+    pub subject: Option<String>,
+}
+
+/// What a plan is made for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PlanOf {
+    Draft(Draft),
+    /// The stored version with this number. `None`: the one that was in force before the present one.
+    Rollback(Option<u32>),
+}
+
+impl From<BTreeMap<String, String>> for PlanOf {
+    fn from(files: BTreeMap<String, String>) -> PlanOf {
+        PlanOf::Draft(Draft { files, ..Draft::default() })
+    }
+}
+
+/// A line of `disco history`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VersionView {
+    pub number: u32,
+    pub applied_ms: u64,
+    pub standing: Standing,
+    /// The last apply or rollback has chosen it.
+    pub is_current: bool,
+    /// The version that was in force when this one was applied. The next three fields name what differs from it.
+    pub previous: Option<u32>,
+    /// The modules, and the files and folders that containers mount.
+    pub files: Vec<String>,
+    pub images: Vec<String>,
+    pub secrets: Vec<String>,
+    pub commit: Option<String>,
+    pub author: Option<String>,
+    pub subject: Option<String>,
+    /// Why its script or one of its services has failed.
+    pub failure: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    InForce,
+    /// The leader has yet to run its script.
+    Waiting,
+    /// Its script or one of its services has failed, or another version came before it ran.
+    Failed,
+    Earlier,
+}
+
+impl Standing {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Standing::InForce => "in_force",
+            Standing::Waiting => "waiting",
+            Standing::Failed => "failed",
+            Standing::Earlier => "earlier",
+        }
+    }
+}

@@ -1,0 +1,501 @@
+//! Tasks that run in a container: what a service declares.
+
+use super::container_options::Surroundings;
+use crate::{
+    base::{digest::Digest, units, units::option},
+    network::network_options::{NetworkMode, NetworkOptions},
+    volumes::nfs::NfsShare,
+};
+use alloc::{
+    boxed::Box,
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+pub use super::image_config::ImageConfig;
+pub use crate::volumes::local_part::{Agreement, Part};
+
+/// The name suffix for images that hold a file or folder uploaded with cluster.js. Without it, the image of the folder `./web` could have
+/// the same name as the image made by `build: "./web"`.
+pub(crate) const FILES_SUFFIX: &str = ":files";
+
+/// The part of a service's declaration that only containers have. `command`, `cwd`, `user` and `env` of [`super::service::ServiceSpec`]
+/// replace or extend what the image says.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ContainerSpec {
+    #[n(0)]
+    pub image: Image,
+    /// `None`: the image's entrypoint.
+    #[n(1)]
+    pub entrypoint: Option<Vec<String>>,
+    #[n(2)]
+    pub mounts: Vec<Mount>,
+    /// Folders inside the container that are empty at each start and are kept in memory.
+    #[n(3)]
+    pub tmpfs: Vec<String>,
+    /// Size of /dev/shm in bytes; `None`: 64 MiB, as Docker does.
+    #[n(4)]
+    pub shm_bytes: Option<u64>,
+    /// The container cannot change the files of its image.
+    #[n(5)]
+    pub read_only: bool,
+    #[n(6)]
+    pub hostname: Option<String>,
+    /// Whether a small first process reaps orphaned processes and forwards signals.
+    #[n(7)]
+    pub init: bool,
+    /// Whether the task uses the node's network instead of a network namespace of its own.
+    #[n(8)]
+    pub host_network: bool,
+    /// Whether the task sees the node's processes.
+    #[n(9)]
+    pub host_pids: bool,
+    /// Capabilities (capabilities(7)) without `CAP_`, in capitals, like `NET_ADMIN`, or `ALL`.
+    #[n(10)]
+    pub capabilities_added: Vec<String>,
+    #[n(11)]
+    pub capabilities_dropped: Vec<String>,
+    /// Gives the container all capabilities and devices, and disables the system call filter.
+    #[n(12)]
+    pub privileged: bool,
+    /// Devices of the node, like `/dev/ttyUSB0`.
+    #[n(13)]
+    pub devices: Vec<String>,
+    /// Further lines of /etc/hosts: name to address.
+    #[n(14)]
+    pub hosts: BTreeMap<String, String>,
+    /// Maximum number of processes and threads.
+    #[n(15)]
+    pub pids_max: Option<u32>,
+    /// Maximum number of open files per process.
+    #[n(16)]
+    pub files_max: Option<u64>,
+    /// Files that the container finds at these absolute paths. They are kept in memory, never on the node's disk, because they may be
+    /// secrets.
+    #[n(17)]
+    pub files: BTreeMap<String, Content>,
+    /// The duration of the task's lease, which is the shortest `on_loss.restore` among the container's volumes; see [`crate::volumes::lease`]. It is
+    /// part of the spec, so the state knows it for each task.
+    #[n(22)]
+    pub lease_ms: Option<u64>,
+    /// `None`: all of them are the defaults.
+    #[n(23)]
+    pub surroundings: Option<Box<Surroundings>>,
+    /// `None`: the image was not asked, because the service was declared with an earlier release.
+    #[n(24)]
+    pub image_volumes: Option<ImageVolumes>,
+    /// Services whose mounts this container gets too. `mounts` has the result.
+    #[n(25)]
+    pub volumes_from: Option<Vec<VolumesFrom>>,
+    /// Folders of the node that other services write to, and that overlap with folders of this container. They tie it to their node.
+    #[n(26)]
+    pub shares: Option<Vec<String>>,
+}
+
+/// The paths that an image declares with `VOLUME`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ImageVolumes {
+    #[n(0)]
+    At(#[n(0)] Vec<String>),
+    /// `image_volumes: false`: they are ordinary folders of the container.
+    #[n(1)]
+    Off,
+}
+
+/// A value in cluster.js: a text, or `secret("name")`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Content {
+    #[n(0)]
+    Text(#[n(0)] String),
+    /// The name of a secret of the service's project.
+    #[n(1)]
+    Secret(#[n(0)] String),
+}
+
+/// Formats the value as written in cluster.js: a secret is shown by its name, without its value.
+impl fmt::Display for Content {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Content::Text(text) => f.write_str(text),
+            Content::Secret(name) => write!(f, "secret(\"{name}\")"),
+        }
+    }
+}
+
+impl ContainerSpec {
+    pub fn new(image: Image) -> ContainerSpec {
+        ContainerSpec {
+            image,
+            entrypoint: None,
+            mounts: Vec::new(),
+            tmpfs: Vec::new(),
+            shm_bytes: None,
+            read_only: false,
+            hostname: None,
+            init: false,
+            host_network: false,
+            host_pids: false,
+            capabilities_added: Vec::new(),
+            capabilities_dropped: Vec::new(),
+            privileged: false,
+            devices: Vec::new(),
+            hosts: BTreeMap::new(),
+            pids_max: None,
+            files_max: None,
+            files: BTreeMap::new(),
+            lease_ms: None,
+            surroundings: None,
+            image_volumes: None,
+            volumes_from: None,
+            shares: None,
+        }
+    }
+
+    /// Whether the runner of kind 7 would build another container than this one, because it skips the fields that it does not know.
+    pub fn needs_newer_runner(&self) -> bool {
+        self.surroundings.is_some() || self.has_nfs() || self.mounts.iter().any(|mount| mount.filling.is_some() || mount.part().is_some())
+    }
+
+    pub fn has_nfs(&self) -> bool {
+        self.mounts.iter().any(|mount| matches!(mount.source, MountSource::Nfs(_)))
+    }
+
+    /// Whether any of the fields that kind 8 added is set.
+    pub(super) fn has_fields_of_kind_8(&self) -> bool {
+        let has_fingerprint = |mount: &Mount| matches!(&mount.source, MountSource::Local(files) if files.fingerprint.is_some());
+        let is_set = self.image_volumes.is_some() || self.volumes_from.is_some() || self.shares.is_some();
+        is_set || self.needs_newer_runner() || self.mounts.iter().any(has_fingerprint)
+    }
+
+    /// The mounts whose volumes continue files that a task of `before` has in its own container.
+    pub fn takes_over<'a>(&'a self, before: &ContainerSpec) -> Vec<&'a Mount> {
+        let is_own = |path: &str| !before.mounts.iter().map(|old| &old.path).chain(&before.tmpfs).any(|old| contains(old, path));
+        let is_copy = |mount: &Mount, old: &Mount| {
+            old.path == mount.path
+                && !old.read_only
+                && old.source.volume().is_none()
+                && old.source.as_declared() == mount.source.as_declared()
+        };
+        let takes = |mount: &&Mount| match &mount.source {
+            MountSource::Volume(_) if mount.filling != Some(Filling::Nothing) && !mount.read_only => {
+                is_own(&mount.path) && self.volumes_of_image().iter().any(|path| contains(&mount.path, path))
+            }
+            _ => mount.part().is_some_and(|part| part.is_file) && before.mounts.iter().any(|old| is_copy(mount, old)),
+        };
+        self.mounts.iter().filter(takes).collect()
+    }
+
+    /// The `VOLUME`s of the image, as far as they are known and wanted.
+    pub fn volumes_of_image(&self) -> &[String] {
+        if let Some(ImageVolumes::At(paths)) = &self.image_volumes { paths } else { &[] }
+    }
+
+    pub fn network_options(&self) -> Option<&NetworkOptions> {
+        self.surroundings.as_ref()?.network.as_ref()
+    }
+
+    pub fn network_mode(&self) -> Option<&NetworkMode> {
+        self.network_options()?.mode.as_ref()
+    }
+
+    /// Whether the service has Compose's defaults.
+    pub fn is_of_compose(&self) -> bool {
+        self.surroundings.as_ref().is_some_and(|surroundings| surroundings.compose)
+    }
+
+    /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
+    pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
+        // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
+        let ContainerSpec {
+            image,
+            entrypoint,
+            mounts,
+            tmpfs,
+            shm_bytes,
+            read_only,
+            hostname,
+            init,
+            host_network,
+            host_pids,
+            capabilities_added,
+            capabilities_dropped,
+            privileged,
+            devices,
+            hosts,
+            pids_max,
+            files_max,
+            files,
+            lease_ms,
+            surroundings,
+            image_volumes,
+            volumes_from,
+            shares,
+        } = self;
+        let surroundings = surroundings.as_deref().cloned().unwrap_or_default();
+        let with_options = |path: &String| surroundings.tmpfs.get(path).map_or(path.clone(), |options| format!("{path}:{options}"));
+        let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
+        let mut options = vec![
+            option("image", [image.to_string()]),
+            option("entrypoint", entrypoint.clone().unwrap_or_default()),
+            option("volumes", mounts.iter().map(Mount::to_string)),
+            option("volumes_from", volumes_from.iter().flatten().map(VolumesFrom::to_string)),
+            option("image_volumes", (*image_volumes == Some(ImageVolumes::Off)).then(|| "false".into())),
+            option("shares", shares.clone().unwrap_or_default()),
+            option("tmpfs", tmpfs.iter().map(with_options)),
+            option("shm", shm_bytes.map(units::size)),
+            flag("read_only", read_only),
+            option("hostname", hostname.clone()),
+            flag("init", init),
+            option("network", host_network.then(|| "host".into()).or(self.network_mode().map(NetworkMode::as_declared))),
+            option("pid", host_pids.then(|| "host".into())),
+            option("capabilities.add", capabilities_added.clone()),
+            option("capabilities.drop", capabilities_dropped.clone()),
+            flag("privileged", privileged),
+            option("devices", devices.clone()),
+            option("pids", pids_max.map(|max| max.to_string())),
+            option("on_loss", lease_ms.map(units::duration)),
+        ];
+        if !surroundings.limits.contains_key("nofile") {
+            options.push(option("limits.nofile", files_max.map(|max| max.to_string())));
+        }
+        options.extend(surroundings.options());
+        options.extend(hosts.iter().map(|(name, address)| option(&format!("hosts.{name}"), [address.clone()])));
+        options.extend(files.iter().map(|(path, content)| option(&format!("files.{path}"), [content.to_string()])));
+        options
+    }
+
+    /// The names of the mounted volumes.
+    pub fn volumes(&self) -> impl Iterator<Item = &str> {
+        self.mounts.iter().filter_map(|mount| mount.source.volume())
+    }
+
+    /// The mounted paths beside cluster.js for which `disco` has not supplied the content yet.
+    pub fn missing_files(&self) -> impl Iterator<Item = &str> {
+        self.mounts.iter().filter_map(|mount| match &mount.source {
+            MountSource::Local(LocalFiles { path, packed: None, volume: None, .. }) => Some(path.as_str()),
+            _ => None,
+        })
+    }
+
+    /// The images that hold files uploaded with cluster.js.
+    pub fn file_images(&self) -> impl Iterator<Item = Image> {
+        self.mounts.iter().filter_map(|mount| if let MountSource::Local(files) = &mount.source { files.image() } else { None })
+    }
+
+    /// The digests of all images that a node needs for this container.
+    pub fn digests(&self) -> impl Iterator<Item = Digest> {
+        self.image.digest.into_iter().chain(self.file_images().filter_map(|image| image.digest))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Image {
+    /// As it was declared: `postgres:16`.
+    #[n(0)]
+    pub name: String,
+    /// The manifest digest that the name resolved to when the service was declared or its image was updated. Pinning it ensures that all
+    /// nodes run the same image. `None` only while the declaration is being read.
+    #[n(1)]
+    pub digest: Option<Digest>,
+}
+
+impl Image {
+    /// The host of its registry, with a port if there is one. As in Docker, the first part of the name is a host only if it has a dot or a
+    /// port, or is `localhost`. Otherwise the image is from Docker Hub.
+    pub fn registry(&self) -> &str {
+        match self.name.split_once('/') {
+            Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
+            _ => "docker.io",
+        }
+    }
+}
+
+/// `nginx:1 (4f0d2f8a91c3)`: the digits are the beginning of the digest, which distinguishes images with the same name.
+impl fmt::Display for Image {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)?;
+        match &self.digest {
+            Some(digest) if !self.name.contains('@') => write!(f, " ({})", &digest.hex()[..12]),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A folder or file that a container gets from outside of its image.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Mount {
+    #[n(0)]
+    pub source: MountSource,
+    /// The absolute path inside the container.
+    #[n(1)]
+    pub path: String,
+    #[n(2)]
+    pub read_only: bool,
+    /// What a new volume begins with. `None`: the files that the image has at this path.
+    #[n(3)]
+    pub filling: Option<Filling>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Filling {
+    /// `nocopy`.
+    #[n(0)]
+    Nothing,
+    /// Like `None`, but the volume is not declared: it stands for a `VOLUME` of the image.
+    #[n(1)]
+    OfImage,
+}
+
+impl Mount {
+    pub fn new(source: MountSource, path: String, read_only: bool) -> Mount {
+        Mount { source, path, read_only, filling: None }
+    }
+
+    /// Which part of its volume a file or folder beside cluster.js is.
+    pub fn part(&self) -> Option<&Part> {
+        if let MountSource::Local(files) = &self.source { files.part.as_deref() } else { None }
+    }
+}
+
+/// Whether the path `inner` is `outer`, or lies below it.
+pub fn contains(outer: &str, inner: &str) -> bool {
+    inner.strip_prefix(outer.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum MountSource {
+    /// The full name of a volume, like `data` or `blog/data`.
+    #[n(0)]
+    Volume(#[n(0)] String),
+    /// An absolute path on the node.
+    #[n(1)]
+    Node(#[n(0)] String),
+    /// A file or folder beside cluster.js.
+    #[n(2)]
+    Local(#[n(0)] LocalFiles),
+    #[n(250)]
+    Nfs(#[n(0)] NfsShare),
+}
+
+/// A file or folder beside cluster.js, as a container gets it.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct LocalFiles {
+    /// The path as declared, like `./site`. In the state, the path begins with the project's name, like `blog/./site`.
+    #[n(0)]
+    pub path: String,
+    /// The packed content. `None`: the folder was not sent, or `FileList` does not have the path yet.
+    #[n(1)]
+    pub packed: Option<Packed>,
+    /// The volume that holds the files, if a container writes to them or to files around them.
+    #[n(2)]
+    pub volume: Option<String>,
+    /// A digest of the content without its times, which differ after each checkout. While it stays the same, the service keeps `packed`.
+    #[n(3)]
+    pub fingerprint: Option<Digest>,
+    /// `None` although there is a volume: declared with an earlier release. Only a new volume then gets the content of `packed`.
+    #[n(4)]
+    pub part: Option<Box<Part>>,
+}
+
+/// The packed content of a file or folder. The image's layer contains it under the name `CONTENT`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Packed {
+    /// The digest of the image's manifest.
+    #[n(0)]
+    pub image: Digest,
+    /// The digest of its only layer.
+    #[n(1)]
+    pub layer: Digest,
+}
+
+/// The name of a packed file or folder in its layer.
+pub const CONTENT: &str = "content";
+
+impl LocalFiles {
+    pub fn new(path: String) -> LocalFiles {
+        LocalFiles { path, packed: None, volume: None, fingerprint: None, part: None }
+    }
+
+    /// The path as cluster.js has it, without the name of the project.
+    pub fn written_path(&self) -> &str {
+        &self.path[self.path.find("./").unwrap_or(0)..]
+    }
+
+    /// The image in which the content is delivered to nodes.
+    pub fn image(&self) -> Option<Image> {
+        self.packed.map(|packed| Image { name: image_name(&self.path), digest: Some(packed.image) })
+    }
+}
+
+/// The name that the cluster uses for the image that contains this file or folder.
+pub fn image_name(path: &str) -> String {
+    format!("{path}{FILES_SUFFIX}")
+}
+
+impl MountSource {
+    /// The name of the volume; `None` if the source is not a volume.
+    pub fn volume(&self) -> Option<&str> {
+        match self {
+            MountSource::Volume(name) => Some(name),
+            MountSource::Local(files) => files.volume.as_deref(),
+            MountSource::Node(_) | MountSource::Nfs(_) => None,
+        }
+    }
+
+    /// Returns the source as it is written in cluster.js.
+    pub fn as_declared(&self) -> &str {
+        match self {
+            MountSource::Volume(source) | MountSource::Node(source) => source,
+            MountSource::Local(files) => &files.path,
+            MountSource::Nfs(share) => &share.source,
+        }
+    }
+}
+
+/// Formats the mount as written in cluster.js: `data:/var/lib/data:ro`. If the source is beside cluster.js, the
+/// first digits of its digest follow, so that `disco plan` shows when its content changes: `./site:/site:ro (4f0d2f8a91c3)`.
+impl fmt::Display for Mount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}{}", self.source.as_declared(), self.path, if self.read_only { ":ro" } else { "" })?;
+        if self.filling == Some(Filling::Nothing) {
+            f.write_str(if self.read_only { ",nocopy" } else { ":nocopy" })?;
+        }
+        match &self.source {
+            MountSource::Local(LocalFiles { packed: Some(packed), volume, part, .. }) if volume.is_none() || part.is_some() => {
+                write!(f, " ({})", &packed.layer.hex()[..12])
+            }
+            MountSource::Nfs(share) => write!(f, " (NFS, {})", share.options),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// One entry of the option `volumes_from`.
+#[derive(Clone, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
+pub struct VolumesFrom {
+    #[n(0)]
+    pub service: String,
+    /// All mounts of the service become read-only.
+    #[n(1)]
+    pub read_only: bool,
+}
+
+impl VolumesFrom {
+    /// Reads `SERVICE`, `SERVICE:ro` or `SERVICE:rw`. Does not check the name.
+    pub fn parse(text: &str) -> VolumesFrom {
+        let read_only = text.strip_suffix(":ro");
+        VolumesFrom { service: read_only.or(text.strip_suffix(":rw")).unwrap_or(text).into(), read_only: read_only.is_some() }
+    }
+}
+
+impl core::fmt::Display for VolumesFrom {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        write!(f, "{}{}", self.service, if self.read_only { ":ro" } else { "" })
+    }
+}

@@ -1,0 +1,350 @@
+//! What a container's program finds around itself: kernel settings, limits, a terminal, groups, and the rights of given files.
+//!
+//! The runner is root and checks these values again, so their rules are here, where both it and the reader of cluster.js find them.
+
+use crate::{base::units::option, network::network_options::NetworkOptions, projects::key_socket::KeyAccess};
+use alloc::{
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// The resources that `limits` can name (setrlimit(2)), as `ulimit` and Docker call them.
+pub const LIMITS: [&str; 16] = [
+    "as",
+    "core",
+    "cpu",
+    "data",
+    "fsize",
+    "locks",
+    "memlock",
+    "msgqueue",
+    "nice",
+    "nofile",
+    "nproc",
+    "rss",
+    "rtprio",
+    "rttime",
+    "sigpending",
+    "stack",
+];
+/// The kernel's default ceiling for open files (`fs.nr_open`). It also stands for "unlimited", which the kernel refuses for files.
+pub const OPEN_FILES_MAX: u64 = 1 << 20;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Surroundings {
+    /// The service has Compose's defaults: it gets no `PORT` and no variables for its links, and a tmpfs has the mode of the folder that
+    /// it covers.
+    #[n(0)]
+    pub compose: bool,
+    #[n(1)]
+    pub sysctls: BTreeMap<String, String>,
+    /// By the names in [`LIMITS`].
+    #[n(2)]
+    pub limits: BTreeMap<String, Limit>,
+    /// The options of the folders in `ContainerSpec::tmpfs` that have any, in the form that [`Tmpfs::parse`] reads.
+    #[n(3)]
+    pub tmpfs: BTreeMap<String, String>,
+    #[n(4)]
+    pub tty: bool,
+    /// Standard input stays open and silent, instead of being at its end.
+    #[n(5)]
+    pub stdin_open: bool,
+    /// Further groups of the user: names or numbers.
+    #[n(6)]
+    pub groups: Vec<String>,
+    #[n(7)]
+    pub no_new_privileges: bool,
+    /// There is no filter for system calls.
+    #[n(8)]
+    pub unconfined: bool,
+    /// The rights of those `ContainerSpec::files` that are not root's and readable by all.
+    #[n(9)]
+    pub files: BTreeMap<String, FileRights>,
+    #[n(10)]
+    pub network: Option<NetworkOptions>,
+    #[n(16)]
+    pub keys: Option<KeyAccess>,
+    /// The options of mounts of the node's folders that have any, by their paths in the container (kind 9).
+    #[n(17)]
+    pub binds: Option<BTreeMap<String, Vec<BindOption>>>,
+    /// The path in the container of each device that has another one there, by its path on the node (kind 9).
+    #[n(18)]
+    pub device_paths: Option<BTreeMap<String, String>>,
+    /// These run in the container after each start, before it counts as running (kind 9).
+    #[n(19)]
+    pub post_start: Option<Vec<Hook>>,
+    /// `Some(true)`: a mount of Docker's socket gets Disco's, even on a node with Docker (kind 9).
+    #[n(20)]
+    pub docker_api: Option<bool>,
+    /// `Some(true)`: on a person's own machine, containers also reach the ports that are open at a loopback address (kind 9).
+    #[n(21)]
+    pub hairpin: Option<bool>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum BindOption {
+    /// A missing folder is an error, and is not made.
+    #[n(0)]
+    NoCreate,
+    /// An empty folder gets the image's files and owner, like a new volume.
+    #[n(1)]
+    Copy,
+    /// What the node mounts below it later appears in the container.
+    #[n(2)]
+    Slave,
+}
+
+impl BindOption {
+    pub const ALL: [BindOption; 3] = [BindOption::NoCreate, BindOption::Copy, BindOption::Slave];
+
+    /// The word for it in `volumes`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            BindOption::NoCreate => "nocreate",
+            BindOption::Copy => "copy",
+            BindOption::Slave => "rslave",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Hook {
+    #[n(0)]
+    pub command: Vec<String>,
+    /// `None`: the task's.
+    #[n(1)]
+    pub user: Option<String>,
+}
+
+/// `None`: no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Limit {
+    #[n(0)]
+    pub soft: Option<u64>,
+    #[n(1)]
+    pub hard: Option<u64>,
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [soft, hard] = [self.soft, self.hard].map(|limit| limit.map_or("unlimited".into(), |limit| limit.to_string()));
+        if soft == hard { f.write_str(&soft) } else { write!(f, "{soft}:{hard}") }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct FileRights {
+    #[n(0)]
+    pub uid: u32,
+    #[n(1)]
+    pub gid: u32,
+    #[n(2)]
+    pub mode: u32,
+    /// If the container's user could not read the file, that user becomes its owner.
+    #[n(3)]
+    pub adapt: bool,
+}
+
+impl Default for FileRights {
+    fn default() -> FileRights {
+        FileRights { uid: 0, gid: 0, mode: 0o444, adapt: false }
+    }
+}
+
+impl Surroundings {
+    /// Whether the mount at this path in the container has the option.
+    pub fn binds_with(&self, path: &str, option: BindOption) -> bool {
+        self.binds.as_ref().and_then(|binds| binds.get(path)).is_some_and(|options| options.contains(&option))
+    }
+
+    pub(super) fn is_of_kind_9(&self) -> bool {
+        self.binds.is_some() || self.device_paths.is_some() || self.post_start.is_some() || self.docker_api.or(self.hairpin).is_some()
+    }
+
+    /// See `ServiceSpec::options`.
+    pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
+        // The pattern has no `..` on purpose. The container shows `tmpfs` together with its folders.
+        let Surroundings {
+            compose,
+            sysctls,
+            limits,
+            tmpfs: _,
+            tty,
+            stdin_open,
+            groups,
+            no_new_privileges,
+            unconfined,
+            files,
+            network,
+            keys,
+            binds,
+            device_paths,
+            post_start,
+            docker_api,
+            hairpin,
+        } = self;
+        let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
+        let mut options = vec![
+            flag("compose", compose),
+            flag("tty", tty),
+            option("keys", keys.map(|access| if access == KeyAccess::Read { "read" } else { "write" }.into())),
+            flag("stdin_open", stdin_open),
+            option("groups", groups.clone()),
+            flag("no_new_privileges", no_new_privileges),
+            option("seccomp", unconfined.then(|| "false".into())),
+            option("docker_api", docker_api.map(|is_on| is_on.to_string())),
+            option("hairpin", hairpin.map(|is_on| is_on.to_string())),
+        ];
+        let words = |all: &[BindOption]| all.iter().map(|one| one.as_str().into()).collect::<Vec<_>>();
+        options.extend(binds.iter().flatten().map(|(path, all)| option(&format!("volumes.{path}"), words(all))));
+        options.extend(device_paths.iter().flatten().map(|(device, path)| option(&format!("devices.{device}"), [path.clone()])));
+        for (at, Hook { command, user }) in post_start.iter().flatten().enumerate() {
+            options.extend([option(&format!("post_start.{at}"), command.clone()), option(&format!("post_start.{at}.user"), user.clone())]);
+        }
+        options.extend(network.clone().unwrap_or_default().options());
+        options.extend(sysctls.iter().map(|(name, value)| option(&format!("sysctls.{name}"), [value.clone()])));
+        options.extend(limits.iter().map(|(name, limit)| option(&format!("limits.{name}"), [limit.to_string()])));
+        for (path, FileRights { uid, gid, mode, .. }) in files {
+            options.push(option(&format!("files.{path}.rights"), [format!("{uid}:{gid}"), format!("{mode:o}")]));
+        }
+        options
+    }
+}
+
+/// Checks that the kernel keeps this setting for each container separately. Any other setting would change the whole node.
+///
+/// # Errors
+/// Why the container cannot have the setting.
+pub fn check_sysctl(name: &str, host_network: bool) -> Result<(), SysctlError> {
+    const OF_IPC: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced"];
+    let is_word = |word: &str| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
+    if !name.split('.').all(is_word) {
+        return Err(SysctlError::Name);
+    }
+    match name.split_once('.') {
+        Some(("net", _)) if host_network => Err(SysctlError::HostNetwork),
+        Some(("net", _) | ("kernel", "domainname")) => Ok(()),
+        Some(("kernel", rest)) if OF_IPC.contains(&rest) => Ok(()),
+        Some(("fs", rest)) if rest.starts_with("mqueue.") => Ok(()),
+        _ => Err(SysctlError::WholeMachine),
+    }
+}
+
+/// The options of a folder in memory. The defaults are Docker's.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tmpfs {
+    pub exec: bool,
+    pub suid: bool,
+    pub dev: bool,
+    pub read_only: bool,
+    pub has_mode: bool,
+    /// The options that the file system itself reads, like `size=16m` (tmpfs(5)).
+    pub data: Vec<String>,
+}
+
+impl Tmpfs {
+    /// Reads options like `exec,size=16m,mode=700`.
+    ///
+    /// # Errors
+    /// An option is unknown, or its value is wrong.
+    pub fn parse(options: &str) -> Result<Tmpfs, TmpfsError> {
+        let is_number = |text: &str, radix| !text.is_empty() && text.chars().all(|c| c.is_digit(radix));
+        let is_amount = |text: &str| is_number(text.strip_suffix(['k', 'm', 'g', 'K', 'M', 'G', '%']).unwrap_or(text), 10);
+        let mut tmpfs = Tmpfs::default();
+        for option in options.split(',').map(str::trim) {
+            match option.split_once('=').unwrap_or((option, "")) {
+                ("exec" | "noexec", "") => tmpfs.exec = option == "exec",
+                ("suid" | "nosuid", "") => tmpfs.suid = option == "suid",
+                ("dev" | "nodev", "") => tmpfs.dev = option == "dev",
+                ("ro" | "rw", "") => tmpfs.read_only = option == "ro",
+                // They make no difference for files in memory.
+                ("" | "defaults" | "sync" | "async" | "atime" | "noatime" | "nodiratime" | "relatime" | "private" | "rprivate", "") => {}
+                ("size" | "nr_inodes" | "nr_blocks", value) if is_amount(value) => tmpfs.data.push(option.into()),
+                ("uid" | "gid", value) if is_number(value, 10) => tmpfs.data.push(option.into()),
+                ("mode", value) if is_number(value, 8) => {
+                    tmpfs.has_mode = true;
+                    tmpfs.data.push(option.into());
+                }
+                _ => return Err(TmpfsError::Unknown(option.into())),
+            }
+        }
+        Ok(tmpfs)
+    }
+}
+
+/// Why a container cannot have a kernel setting of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SysctlError {
+    Name,
+    HostNetwork,
+    WholeMachine,
+}
+
+impl fmt::Display for SysctlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Name => f.write_str("it is not a name like net.core.somaxconn"),
+            Self::HostNetwork => f.write_str("the container uses the node's network, so set it on the node"),
+            Self::WholeMachine => f.write_str("it holds for the whole machine, so set it on the node"),
+        }
+    }
+}
+
+impl core::error::Error for SysctlError {}
+
+/// What is wrong with the options of a folder in memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TmpfsError {
+    Unknown(String),
+}
+
+impl fmt::Display for TmpfsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unknown(option) => write!(f, "`{option}` is not an option like exec, ro, size=16m, mode=700, uid=1000 or gid=1000"),
+        }
+    }
+}
+
+impl core::error::Error for TmpfsError {}
+
+impl From<TmpfsError> for String {
+    fn from(error: TmpfsError) -> String {
+        format!("{error}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_settings_of_the_container_itself_are_allowed() {
+        for (name, host_network, is_allowed) in [
+            ("net.ipv4.conf.all.src_valid_mark", false, true),
+            ("net.core.somaxconn", true, false),
+            ("kernel.shmmax", true, true),
+            ("fs.mqueue.msg_max", false, true),
+            ("kernel.core_pattern", false, false),
+            ("vm.max_map_count", false, false),
+            ("net./../kernel/core_pattern", false, false),
+            ("net", false, false),
+        ] {
+            assert_eq!(check_sysctl(name, host_network).is_ok(), is_allowed, "{name}");
+        }
+    }
+
+    #[test]
+    fn options_of_a_tmpfs_are_read() {
+        let tmpfs = Tmpfs::parse("rw,noexec,exec,size=16m,mode=700,uid=1000").expect("all are known");
+        assert!(tmpfs.exec && tmpfs.has_mode && !tmpfs.read_only && !tmpfs.suid);
+        assert_eq!(tmpfs.data, ["size=16m", "mode=700", "uid=1000"]);
+        assert!(["size=big", "mode=9", "uid=", "bind", "exec=1"].iter().all(|wrong| Tmpfs::parse(wrong).is_err()));
+    }
+}

@@ -1,0 +1,97 @@
+//! Containers that a node's Docker runs. Disco lists them and links to them, but never starts or stops one.
+
+use crate::base::ids::TaskNumber;
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// Stands for a container where tables name a task. The first real task is 1.
+pub const NO_TASK: TaskNumber = TaskNumber(0);
+/// Links lead to this many of the ports that a container exposes. Its service's `ports` can name others.
+pub const EXPOSED_PORTS_MAX: usize = 64;
+
+/// `external: { docker, node }`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct DockerTarget {
+    #[n(0)]
+    pub container: String,
+    /// A name or an id. `None`: the only node that has such a container.
+    #[n(1)]
+    pub node: Option<String>,
+}
+
+impl fmt::Display for DockerTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Docker's container {}", self.container)?;
+        self.node.iter().try_for_each(|node| write!(f, " on {node}"))
+    }
+}
+
+/// What the cluster knows of a node's Docker.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct DockerSeen {
+    /// Empty in the report of a node that watches none.
+    #[n(0)]
+    pub socket: String,
+    /// Why Docker gives no list. `containers` is then from its last one.
+    #[n(1)]
+    pub trouble: Option<String>,
+    /// Only those that services name. A name is missing until the node has looked for it.
+    #[n(2)]
+    pub containers: BTreeMap<String, ContainerSeen>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ContainerSeen {
+    #[n(0)]
+    pub presence: Presence,
+    /// The TCP ports that it exposes.
+    #[n(1)]
+    pub ports: BTreeSet<u16>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Presence {
+    #[default]
+    #[n(0)]
+    Absent,
+    #[n(1)]
+    Stopped,
+    #[n(2)]
+    WithoutAddress,
+    #[n(3)]
+    Running,
+}
+
+/// Where a container's own node connects to it.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ContainerAddress {
+    /// It uses the node's network.
+    #[n(0)]
+    Node,
+    #[n(1)]
+    Ip(#[n(0)] String),
+}
+
+/// All that Disco asks Docker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum DockerQuery {
+    #[n(0)]
+    Containers,
+    #[n(1)]
+    Events,
+}
+
+pub fn is_container_name(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    name.len() <= 255 && name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(plain)
+}
+
+pub fn is_socket(path: &str) -> bool {
+    path.ends_with("/docker.sock") || path.ends_with("/podman.sock")
+}

@@ -1,0 +1,63 @@
+//! Which logs a node must send, and where to.
+
+use super::{
+    container::Content,
+    log_drain::LogDrain,
+    task::{Orders, TaskNumber},
+};
+use crate::projects::{
+    secret,
+    secret::{SecretValue, TaskSecrets},
+};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+};
+
+/// By the full names of the services.
+pub type DrainOrders = BTreeMap<String, DrainOrder>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DrainOrder {
+    /// That of the newest task, so that a corrected address also gets the lines that older tasks could not send.
+    pub drain: LogDrain,
+    secrets: TaskSecrets,
+    pub tasks: BTreeSet<TaskNumber>,
+    /// This node serves the service's visitors, and sends their requests too.
+    pub has_requests: bool,
+}
+
+impl DrainOrder {
+    pub fn text<'a>(&'a self, content: &'a Content) -> &'a str {
+        match content {
+            Content::Text(text) => text,
+            // A value from a file or a pipe often ends with a newline.
+            Content::Secret(name) => self.secrets.get(name).and_then(SecretValue::as_text).unwrap_or_default().trim_end(),
+        }
+    }
+}
+
+impl Orders {
+    /// A task that is stopping may have lost its spec and its secrets. So it stays as it was `before`, until it is gone.
+    pub fn drains(&self, before: &DrainOrders) -> DrainOrders {
+        let mut drains = before.clone();
+        drains.retain(|_, order| {
+            order.tasks.retain(|number| self.tasks.iter().any(|task| task.number == *number));
+            order.has_requests = false;
+            !order.tasks.is_empty()
+        });
+        for task in &self.tasks {
+            let Some(drain) = task.spec.logs.as_deref() else { continue };
+            let Ok(mut secrets) = secret::of_task(&task.service, &task.spec, &self.secrets) else { continue };
+            secrets.retain(|name, _| drain.secrets().any(|used| used == name));
+            let mut tasks = drains.remove(&task.service).map(|order| order.tasks).unwrap_or_default();
+            tasks.insert(task.number);
+            drains.insert(task.service.clone(), DrainOrder { drain: drain.clone(), secrets, tasks, has_requests: false });
+        }
+        for (service, (drain, secrets)) in &self.ingress.request_logs {
+            let tasks = drains.remove(service).map(|order| order.tasks).unwrap_or_default();
+            drains.insert(service.clone(), DrainOrder { drain: drain.clone(), secrets: secrets.clone(), tasks, has_requests: true });
+        }
+        drains
+    }
+}

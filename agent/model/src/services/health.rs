@@ -1,0 +1,199 @@
+//! Health checks: how a node finds out whether a task works, and what a service waits for before it starts.
+
+use crate::base::{units, units::option};
+use alloc::{
+    borrow::ToOwned,
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+use minicbor::{Decode, Encode};
+
+/// The defaults are Docker's.
+pub(crate) const EVERY_MS: u64 = 30_000;
+pub(crate) const TIMEOUT_MS: u64 = 30_000;
+pub(crate) const FAILURES: u32 = 3;
+/// The default for `Health::grace_ms`. Docker has no such setting. The grace period must be long, because a database that is killed while
+/// it creates its files may never start again.
+pub const GRACE_MS: u64 = 300_000;
+
+/// A health check as a service or an image declares it. A field that is `None` falls back to the image's value, and then to the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Health {
+    /// `None`: use the image's check.
+    #[n(0)]
+    pub check: Option<Check>,
+    /// The time from the end of a check to the next one. While the task is starting, checks run more often.
+    #[n(1)]
+    pub every_ms: Option<u64>,
+    /// A check that takes longer than this counts as failed.
+    #[n(2)]
+    pub timeout_ms: Option<u64>,
+    /// The task is unhealthy after this many failures in a row.
+    #[n(3)]
+    pub failures: Option<u32>,
+    /// The task is also unhealthy if it does not pass a check within this time after starting.
+    #[n(4)]
+    pub grace_ms: Option<u64>,
+    /// For an HTTP check, with names in lower case (kind 9).
+    #[n(5)]
+    pub headers: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Check {
+    /// The task is not checked, even if its image has a check.
+    #[n(0)]
+    Off,
+    /// Program and arguments, without a shell. The task is healthy if the program exits with code 0.
+    #[n(1)]
+    Command(#[n(0)] Vec<String>),
+    /// A GET request. The task is healthy if it answers with a status from 200 to 399.
+    #[n(2)]
+    Http(#[n(0)] HttpCheck),
+    /// The task is healthy if it accepts a connection.
+    #[n(3)]
+    Tcp(#[n(0)] u16),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct HttpCheck {
+    #[n(0)]
+    pub port: u16,
+    /// Begins with `/`.
+    #[n(1)]
+    pub path: String,
+}
+
+/// A health check in which every unset value is filled in from the image or the defaults.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthPlan {
+    pub check: Check,
+    pub every_ms: u64,
+    pub timeout_ms: u64,
+    pub limits: HealthLimits,
+}
+
+/// The limits beyond which a task is unhealthy. See [`Health`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct HealthLimits {
+    #[n(0)]
+    pub failures: u32,
+    #[n(1)]
+    pub grace_ms: u64,
+}
+
+impl HealthLimits {
+    /// For a task without a check that only waits for its ports (`TaskOrder::awaited_ports`). It is never unhealthy, also for the
+    /// daemon of an earlier release, which takes these for the limits of a check.
+    pub const OF_PORTS: HealthLimits = HealthLimits { failures: u32::MAX, grace_ms: 1 << 40 };
+}
+
+impl HealthPlan {
+    /// `None`: the task is not checked.
+    pub fn of(service: Option<&Health>, image: Option<&Health>) -> Option<HealthPlan> {
+        let all = [service, image];
+        let check = all.iter().flatten().find_map(|health| health.check.clone()).filter(|check| *check != Check::Off)?;
+        let first = |field: fn(&Health) -> Option<u64>| all.iter().flatten().find_map(|health| field(health));
+        let failures = all.iter().flatten().find_map(|health| health.failures);
+        Some(HealthPlan {
+            check,
+            every_ms: first(|health| health.every_ms).unwrap_or(EVERY_MS),
+            timeout_ms: first(|health| health.timeout_ms).unwrap_or(TIMEOUT_MS),
+            limits: HealthLimits {
+                failures: failures.unwrap_or(FAILURES).max(1),
+                grace_ms: first(|health| health.grace_ms).unwrap_or(GRACE_MS),
+            },
+        })
+    }
+}
+
+impl Health {
+    /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
+    pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
+        // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
+        let Health { check, every_ms, timeout_ms, failures, grace_ms, headers } = self;
+        let check = check.as_ref().map(|check| match check {
+            Check::Off => option("health", ["false".to_owned()]),
+            Check::Command(command) => option("health.command", command.clone()),
+            Check::Http(HttpCheck { port, path }) => option("health.http", [format!(":{port}{path}")]),
+            Check::Tcp(port) => option("health.tcp", [port.to_string()]),
+        });
+        let mut options = vec![
+            option("health.every", every_ms.map(units::duration)),
+            option("health.timeout", timeout_ms.map(units::duration)),
+            option("health.failures", failures.map(|count| count.to_string())),
+            option("health.grace", grace_ms.map(units::duration)),
+        ];
+        options.retain(|(_, value)| !value.is_empty());
+        options.extend(check);
+        options.extend(headers.iter().flatten().map(|(name, value)| option(&format!("health.headers.{name}"), [value.clone()])));
+        options
+    }
+}
+
+/// A state that a service can wait for with the option `after`. The waiting service is not started or updated before the other service has
+/// reached this state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Milestone {
+    /// The process of at least one copy has started.
+    #[n(0)]
+    Started,
+    /// At least one copy is healthy.
+    #[n(1)]
+    Healthy,
+    /// All copies have ended with exit code 0.
+    #[n(2)]
+    Done,
+    /// Like `Healthy`, or a copy has failed (kind 9).
+    #[n(3)]
+    HealthyOrFailed,
+    /// Like `Done`, or a copy has failed (kind 9).
+    #[n(4)]
+    DoneOrFailed,
+}
+
+impl Milestone {
+    pub const ALL: [Milestone; 5] =
+        [Milestone::Started, Milestone::Healthy, Milestone::Done, Milestone::HealthyOrFailed, Milestone::DoneOrFailed];
+
+    pub fn accepts_failure(self) -> bool {
+        matches!(self, Milestone::HealthyOrFailed | Milestone::DoneOrFailed)
+    }
+
+    /// The word for it in cluster.js.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Milestone::Started => "started",
+            Milestone::Healthy => "healthy",
+            Milestone::Done => "done",
+            Milestone::HealthyOrFailed => "healthy-or-failed",
+            Milestone::DoneOrFailed => "done-or-failed",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_replaces_single_values_of_its_images_check() {
+        let check = |name: &str| Some(Check::Command(vec![name.to_owned()]));
+        let image = Health { check: check("image"), every_ms: Some(5_000), failures: Some(0), ..Health::default() };
+        let of = |service: Option<Health>, image: Option<&Health>| HealthPlan::of(service.as_ref(), image);
+        assert_eq!(of(None, None), None);
+        assert_eq!(of(Some(Health { every_ms: Some(1), ..Health::default() }), None), None, "an interval alone should give no plan");
+        assert_eq!(of(Some(Health { check: Some(Check::Off), ..Health::default() }), Some(&image)), None);
+        let own = of(None, Some(&image)).expect("the image has a check");
+        assert_eq!((own.every_ms, own.timeout_ms, own.limits), (5_000, TIMEOUT_MS, HealthLimits { failures: 1, grace_ms: GRACE_MS }));
+        let slower = of(Some(Health { every_ms: Some(9_000), failures: Some(7), ..Health::default() }), Some(&image));
+        let slower = slower.expect("the image has a check");
+        assert_eq!((Some(slower.check), slower.every_ms, slower.limits.failures), (check("image"), 9_000, 7));
+        let other = of(Some(Health { check: check("other"), ..Health::default() }), Some(&image)).expect("the service has a check");
+        assert_eq!(Some(other.check), check("other"));
+    }
+}

@@ -1,0 +1,72 @@
+//! Images that users push to the cluster (`disco image push`), so that no registry is needed.
+
+use crate::{
+    base::digest::Digest,
+    projects::{builds::Architectures, project::Project},
+};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The record of a pushed image. The replicated state stores it under the image's full name. Every manager has the image's files.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PushedImage {
+    /// The digest of its index or manifest.
+    #[n(0)]
+    pub digest: Digest,
+    /// The size of its files.
+    #[n(1)]
+    pub bytes: u64,
+    #[n(2)]
+    pub pushed_ms: u64,
+    /// The processors that can run this image, and the earlier ones of its name that are still needed (kind 8).
+    #[n(3)]
+    pub architectures: Option<BTreeMap<Digest, Architectures>>,
+}
+
+/// Normalizes an image name: adds the default tag, and removes Docker's default prefixes. Both `app` and `docker.io/library/app` become
+/// `app:latest`, so it does not matter which form cluster.js uses. A name that refers to a local file or folder stays unchanged.
+pub fn full_name(name: &str) -> String {
+    if owner(name).is_some() {
+        return name.into();
+    }
+    let short = name.strip_prefix("docker.io/").unwrap_or(name);
+    let short = short.strip_prefix("library/").unwrap_or(short);
+    // Only a colon after the last `/` starts a tag. An earlier colon precedes the port of a registry.
+    match short.rsplit('/').next().is_some_and(|last| last.contains(':')) {
+        true => short.into(),
+        false => format!("{short}:latest"),
+    }
+}
+
+/// Returns the project that owns a local image name, or `None` for any other image name. A local name refers to a file or folder beside
+/// cluster.js, like `./app.tar`, from which `disco apply` makes and pushes an image. In the cluster, such a name begins with the project's
+/// name: `blog/./app.tar`.
+pub fn owner(name: &str) -> Option<Project> {
+    match name.starts_with("./") {
+        true => Some(Project::FIRST),
+        false => Project::parse(name.split_once("/./")?.0),
+    }
+}
+
+/// A pushed image, as the status shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageView {
+    /// The full name.
+    pub name: String,
+    pub record: PushedImage,
+    /// The services that use the name.
+    pub used_by: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ImageNews {
+    /// The percentage of the image that the node has fetched.
+    #[n(0)]
+    Percent(#[n(0)] u8),
+    /// The node has the whole image.
+    #[n(1)]
+    There,
+    /// The reason why the image cannot be fetched, as text for the user.
+    #[n(2)]
+    Failed(#[n(0)] String),
+}

@@ -1,0 +1,79 @@
+//! How pushed images lie beside the cluster's backup in a bucket. The leader writes these objects, and `disco restore` reads them.
+//!
+//! Each object is a file of `age`, and its name begins with a digest, so a layer that several images have is stored once:
+//!
+//! - `HEX.0`, `HEX.1`, …: the pieces of a layer or a document.
+//! - `HEX.list`: the digests and lengths of all files of an image, in CBOR. It is written after them.
+//! - `HEX.unused-MS`: no backup has needed the objects of this digest since that time.
+
+use crate::base::digest::Digest;
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+    vec::Vec,
+};
+
+/// Within the cluster's folder in the bucket.
+pub const FOLDER: &str = "images/";
+/// The leader has one piece in memory at a time.
+pub const PIECE_BYTES: u64 = 2 << 20;
+const UNUSED: &str = "unused-";
+
+pub fn list_name(image: Digest) -> String {
+    format!("{}.list", image.hex())
+}
+
+/// The name, the offset and the length of each piece of a file.
+pub fn pieces(file: Digest, bytes: u64) -> impl Iterator<Item = (String, u64, u64)> {
+    let piece =
+        move |number: u64| (format!("{}.{number}", file.hex()), number * PIECE_BYTES, PIECE_BYTES.min(bytes - number * PIECE_BYTES));
+    (0..bytes.div_ceil(PIECE_BYTES)).map(piece)
+}
+
+/// Returns the marks to store and the objects to delete, in this order. What the newest backup does not need stays for `kept_ms`, because a
+/// person may have an older file. Objects with other names than ours stay.
+pub fn sweep<'a>(
+    names: impl Iterator<Item = &'a str>,
+    needed: &BTreeSet<Digest>,
+    now_ms: u64,
+    kept_ms: u64,
+) -> (Vec<String>, Vec<&'a str>) {
+    let mut by_digest: BTreeMap<Digest, Vec<(Option<u64>, &str)>> = BTreeMap::new();
+    for name in names {
+        let Some((Ok(digest), rest)) = name.split_once('.').map(|(hex, rest)| (format!("sha256:{hex}").parse(), rest)) else { continue };
+        by_digest.entry(digest).or_default().push((rest.strip_prefix(UNUSED).and_then(|ms| ms.parse().ok()), name));
+    }
+    let (mut marks, mut deleted) = (Vec::new(), Vec::new());
+    for (digest, mut objects) in by_digest {
+        // A mark goes last, so that an interrupted sweep continues.
+        objects.sort_unstable();
+        match objects.last().and_then(|(since_ms, _)| *since_ms) {
+            _ if needed.contains(&digest) => deleted.extend(objects.iter().filter_map(|(since_ms, name)| since_ms.and(Some(*name)))),
+            None => marks.push(format!("{}.{UNUSED}{now_ms}", digest.hex())),
+            Some(since_ms) if now_ms.saturating_sub(since_ms) >= kept_ms => deleted.extend(objects.iter().map(|(_, name)| *name)),
+            Some(_) => {}
+        }
+    }
+    (marks, deleted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::vec;
+
+    #[test]
+    fn a_file_is_deleted_only_after_no_backup_has_needed_it_for_the_whole_time() {
+        let digest = Digest::new([7; 32]);
+        let [piece, mark] = ["0", "unused-100"].map(|end| format!("{}.{end}", digest.hex()));
+        let (piece, mark, none, needed) = (piece.as_str(), mark.as_str(), BTreeSet::new(), BTreeSet::from([digest]));
+        assert_eq!(sweep([piece, "notes.txt"].into_iter(), &needed, 100, 50), (vec![], vec![]));
+        assert_eq!(sweep([piece].into_iter(), &none, 100, 50), (vec![mark.into()], vec![]));
+        for (needed, now_ms, deleted) in
+            [(&none, 0, vec![]), (&none, 149, vec![]), (&none, 150, vec![piece, mark]), (&needed, 150, vec![mark])]
+        {
+            assert_eq!(sweep([mark, piece].into_iter(), needed, now_ms, 50), (vec![], deleted), "at {now_ms}");
+        }
+    }
+}

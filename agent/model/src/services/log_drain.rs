@@ -1,0 +1,118 @@
+//! The option `logs`: the receiver outside the cluster to which nodes send the output of a service.
+
+use super::container::Content;
+use crate::base::units::option;
+use alloc::{
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+use minicbor::{Decode, Encode};
+
+/// In the order of their numbers (RFC 5424, 6.2.1).
+pub const FACILITIES: [&str; 24] = [
+    "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv", "ftp", "ntp", "audit", "alert", "clock",
+    "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7",
+];
+/// The length of APP-NAME (RFC 5424, 6).
+pub const TAG_BYTES_MAX: usize = 48;
+
+pub fn is_tag(text: &str) -> bool {
+    (1..=TAG_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct LogDrain {
+    /// See [`Receiver::parse`].
+    #[n(0)]
+    pub to: Content,
+    /// The names are in lower case. The parts of a value are joined.
+    #[n(1)]
+    pub headers: BTreeMap<String, Vec<Content>>,
+    /// Takes the place of the service's name.
+    #[n(2)]
+    pub tag: Option<String>,
+    /// One of [`FACILITIES`].
+    #[n(3)]
+    pub facility: Option<String>,
+    /// The authorities that may certify the receiver, as PEM. `None`: those that the node's machine trusts.
+    #[n(4)]
+    pub root: Option<String>,
+    /// `Some(true)`: each request of a visitor is a line too (kind 9).
+    #[n(5)]
+    pub requests: Option<bool>,
+}
+
+impl LogDrain {
+    pub fn secrets(&self) -> impl Iterator<Item = &String> {
+        let parts = self.headers.values().flatten().chain([&self.to]);
+        parts.filter_map(|part| if let Content::Secret(name) = part { Some(name) } else { None })
+    }
+
+    pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
+        let LogDrain { to, headers, tag, facility, root, requests } = self;
+        let mut options = vec![
+            option("logs.to", [to.to_string()]),
+            option("logs.tag", tag.clone()),
+            option("logs.facility", facility.clone()),
+            option("logs.root", root.clone()),
+            option("logs.requests", requests.map(|is_on| is_on.to_string())),
+        ];
+        options.extend(headers.iter().map(|(name, parts)| option(&format!("logs.headers.{name}"), parts.iter().map(Content::to_string))));
+        options
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Receiver<'a> {
+    Web,
+    Udp(&'a str, u16),
+    Tcp(&'a str, u16),
+    Tls(&'a str, u16),
+    /// The path of a datagram socket on the node.
+    Unix(&'a str),
+}
+
+impl Receiver<'_> {
+    pub const FORMS: &'static str =
+        "https://…, http://…, syslog+tls://HOST:PORT, syslog+tcp://HOST:PORT, syslog+udp://HOST:PORT or syslog+unix:///PATH";
+
+    /// Reads one of [`Receiver::FORMS`]. The ports may be left out.
+    pub fn parse(url: &str) -> Option<Receiver<'_>> {
+        let (scheme, rest) = url.split_once("://").filter(|_| url.bytes().all(|byte| byte.is_ascii_graphic()))?;
+        match scheme {
+            "https" | "http" => rest.starts_with(|first| !"/?#:".contains(first)).then_some(Receiver::Web),
+            "syslog+udp" => host_and_port(rest, 514).map(|(host, port)| Receiver::Udp(host, port)),
+            "syslog+tcp" => host_and_port(rest, 514).map(|(host, port)| Receiver::Tcp(host, port)),
+            "syslog+tls" => host_and_port(rest, 6514).map(|(host, port)| Receiver::Tls(host, port)),
+            "syslog+unix" => rest.starts_with('/').then_some(Receiver::Unix(rest)),
+            _ => None,
+        }
+    }
+}
+
+fn host_and_port(text: &str, usual_port: u16) -> Option<(&str, u16)> {
+    let (host, port) = match text.strip_prefix('[') {
+        Some(rest) => rest.split_once(']')?,
+        None => text.split_at(text.find(':').unwrap_or(text.len())),
+    };
+    let port = if port.is_empty() { usual_port } else { port.strip_prefix(':')?.parse().ok()? };
+    (port != 0 && !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:".contains(c))).then_some((host, port))
+}
+
+/// Why lines of a service do not arrive.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum DrainTrouble {
+    #[n(0)]
+    Fails {
+        #[n(0)]
+        why: String,
+    },
+    #[n(1)]
+    Dropped {
+        #[n(0)]
+        bytes: u64,
+    },
+}

@@ -1,0 +1,163 @@
+//! What a service gets of its node beyond an ordinary container.
+//!
+//! `disco plan` shows this list, and a deploy certificate needs an administrator's permission for each kind in it.
+
+use super::{
+    container::{ContainerSpec, MountSource},
+    container_options::Tmpfs,
+    docker::{DockerTarget, is_socket},
+    service::ServiceSpec,
+};
+use alloc::{string::String, vec::Vec};
+use core::fmt;
+
+/// The capabilities that a container has unless its declaration adds or drops capabilities. This is Docker's list without MKNOD, which
+/// programs rarely need.
+pub const USUAL_CAPABILITIES: [&str; 13] = [
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "SETGID",
+    "SETUID",
+    "SETPCAP",
+    "NET_BIND_SERVICE",
+    "NET_RAW",
+    "SYS_CHROOT",
+    "AUDIT_WRITE",
+    "SETFCAP",
+];
+
+/// With these limits, a task can take the processors from all other programs of its node, also from the daemon.
+const PRIORITY_LIMITS: [&str; 2] = ["nice", "rtprio"];
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NodeRight {
+    /// The service has no image. `user` is the user of the machine that it names.
+    NoContainer {
+        user: Option<String>,
+    },
+    Privileged,
+    /// One that containers do not have anyway, or `ALL`.
+    Capability(String),
+    Device(String),
+    HostNetwork,
+    /// `logs`: the node itself sends them, so it reaches what containers do not.
+    SendsLogs,
+    HostProcesses,
+    /// `seccomp: false`.
+    NoSyscallFilter,
+    /// A file or folder of the node.
+    Folder {
+        path: String,
+        writable: bool,
+    },
+    /// An NFS server trusts the node's address, and the node's kernel trusts the server.
+    Nfs(String),
+    /// A folder in memory in which device files work.
+    DeviceFiles(String),
+    /// A limit that allows a higher priority than other programs have.
+    Priority(String),
+    /// `external`: the node itself connects to this address, so it reaches what containers do not, like its own loopback addresses.
+    Address(String),
+    /// A read-only mount of a socket allows every request.
+    DockerSocket(String),
+    DockerContainer(DockerTarget),
+}
+
+impl fmt::Display for NodeRight {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            NodeRight::NoContainer { user: None } => f.write_str("runs outside a container"),
+            NodeRight::NoContainer { user: Some(user) } => write!(f, "runs outside a container, as the node's user `{user}`"),
+            NodeRight::Privileged => f.write_str("is privileged"),
+            NodeRight::Capability(name) if name == "ALL" => f.write_str("has all capabilities"),
+            NodeRight::Capability(name) => write!(f, "has the capability {name}"),
+            NodeRight::Device(path) => write!(f, "uses the node's device {path}"),
+            NodeRight::HostNetwork => f.write_str("uses the node's network"),
+            NodeRight::SendsLogs => f.write_str("makes the node connect to `logs.to`"),
+            NodeRight::HostProcesses => f.write_str("sees the node's processes"),
+            NodeRight::NoSyscallFilter => f.write_str("has no filter for system calls"),
+            NodeRight::Folder { path, writable: true } => write!(f, "writes to the node's {path}"),
+            NodeRight::Folder { path, writable: false } => write!(f, "reads the node's {path}"),
+            NodeRight::Nfs(source) => write!(f, "makes the node mount the NFS share {source}"),
+            NodeRight::DeviceFiles(path) => write!(f, "may use device files in {path}"),
+            NodeRight::Priority(limit) => write!(f, "may raise its priority on the node (`limits.{limit}`)"),
+            NodeRight::Address(address) => write!(f, "makes the node connect to {address}"),
+            NodeRight::DockerSocket(path) => write!(f, "controls the node's Docker through {path}, which makes it root there"),
+            NodeRight::DockerContainer(target) => write!(f, "leads to {target}"),
+        }
+    }
+}
+
+impl ServiceSpec {
+    /// What the service gets of its node, sorted. Empty for an ordinary container.
+    pub fn node_rights(&self) -> Vec<NodeRight> {
+        let mut rights = Vec::new();
+        match (&self.container, self.is_external()) {
+            (Some(container), _) => of_container(container, &mut rights),
+            (None, false) => rights.push(NodeRight::NoContainer { user: self.user.clone() }),
+            (None, true) => {}
+        }
+        rights.extend(self.external.clone().map(NodeRight::Address));
+        rights.extend(self.logs.as_ref().map(|_| NodeRight::SendsLogs));
+        rights.extend(self.docker.as_deref().cloned().map(NodeRight::DockerContainer));
+        rights.sort();
+        rights.dedup();
+        rights
+    }
+}
+
+fn of_container(container: &ContainerSpec, rights: &mut Vec<NodeRight>) {
+    // The pattern has no `..` on purpose: whoever adds an option must decide here whether it gives something of the node.
+    let ContainerSpec {
+        mounts,
+        host_network,
+        host_pids,
+        capabilities_added,
+        privileged,
+        devices,
+        surroundings,
+        image: _,
+        entrypoint: _,
+        tmpfs: _,
+        shm_bytes: _,
+        read_only: _,
+        hostname: _,
+        init: _,
+        capabilities_dropped: _,
+        hosts: _,
+        pids_max: _,
+        files_max: _,
+        files: _,
+        lease_ms: _,
+        image_volumes: _,
+        // What follows from these two is in `mounts`.
+        volumes_from: _,
+        shares: _,
+    } = container;
+    rights.extend(privileged.then_some(NodeRight::Privileged));
+    rights.extend(host_network.then_some(NodeRight::HostNetwork));
+    rights.extend(host_pids.then_some(NodeRight::HostProcesses));
+    let unusual = capabilities_added.iter().filter(|name| !USUAL_CAPABILITIES.contains(&name.as_str()));
+    rights.extend(unusual.cloned().map(NodeRight::Capability));
+    rights.extend(devices.iter().cloned().map(NodeRight::Device));
+    for mount in mounts {
+        if let MountSource::Nfs(share) = &mount.source {
+            rights.push(NodeRight::Nfs(share.source.clone()));
+        }
+        if let MountSource::Node(path) = &mount.source {
+            rights.push(match is_socket(path) {
+                true => NodeRight::DockerSocket(path.clone()),
+                false => NodeRight::Folder { path: path.clone(), writable: !mount.read_only },
+            });
+        }
+    }
+    let Some(surroundings) = surroundings else { return };
+    rights.extend(surroundings.unconfined.then_some(NodeRight::NoSyscallFilter));
+    let with_devices = surroundings.tmpfs.iter().filter(|(_, options)| Tmpfs::parse(options).is_ok_and(|tmpfs| tmpfs.dev));
+    rights.extend(with_devices.map(|(path, _)| NodeRight::DeviceFiles(path.clone())));
+    let raised = surroundings.limits.iter().filter(|(name, limit)| PRIORITY_LIMITS.contains(&name.as_str()) && limit.hard != Some(0));
+    rights.extend(raised.map(|(name, _)| NodeRight::Priority(name.clone())));
+}

@@ -1,0 +1,615 @@
+//! The messages that the daemon and its runner exchange over a Unix socket. Each message is preceded by a four-byte length.
+//!
+//! The daemon begins with `Hello` and gets the state of every task that the runner knows. Then it makes calls. The runner
+//! confirms each call with `Done`. After a broken connection, the daemon repeats the calls that were not confirmed, with
+//! the same ids, so the runner must not start a task twice for one id.
+
+use crate::{
+    base::{
+        digest::Digest,
+        ids::{ClusterId, NodeId},
+        limits::LARGE_MESSAGE_BYTES_MAX,
+    },
+    cluster::share::{Share, ShareTrouble},
+    network::{switch::Traffic, table::Address},
+    projects::secret::TaskSecrets,
+    services::{
+        container::ImageConfig,
+        docker::DockerQuery,
+        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+    },
+};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The socket's name in the runner's folder.
+pub const SOCKET: &str = "runner.sock";
+/// The name of the runner's pid file, which is stored next to the task records. The file exists only if the daemon, and not the
+/// service manager, started the runner.
+pub const RUNNER_PID: &str = "runner.pid";
+/// The folder of the volumes, in the runner's folder.
+pub const VOLUMES: &str = "volumes";
+/// The largest messages contain a part of the node's orders: a task with its secrets, or the public names with their certificates.
+pub const MESSAGE_BYTES_MAX: usize = LARGE_MESSAGE_BYTES_MAX;
+
+/// The facts about the node that each task gets in its environment.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NodeInfo {
+    #[n(0)]
+    pub node: NodeId,
+    #[n(1)]
+    pub name: String,
+    /// The host name or address at which other machines reach this node.
+    #[n(2)]
+    pub host: String,
+    /// The cluster's id is part of each volume's path, because an earlier cluster on this machine may have had volumes with the same names.
+    #[n(3)]
+    pub cluster: ClusterId,
+    /// The path of the device that holds all volumes of this node. `None`: they are on the disk of the runner's folder.
+    #[n(12)]
+    pub volumes_device: Option<String>,
+    /// What all tasks together may take.
+    #[n(14)]
+    #[cbor(default)]
+    pub share: Share,
+}
+
+/// A program to run in the environment of a task.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ExecOrder {
+    #[n(0)]
+    pub task: TaskNumber,
+    #[n(1)]
+    pub command: Vec<String>,
+    /// The size of its terminal; `None`: it gets pipes.
+    #[n(2)]
+    pub terminal: Option<TerminalSize>,
+    /// The value of the program's environment variable TERM.
+    #[n(3)]
+    pub terminal_kind: String,
+    /// The secrets that the task uses. They are needed because the program gets the task's whole environment.
+    #[n(4)]
+    pub secrets: TaskSecrets,
+    /// The task's process gets this signal, and no program runs.
+    #[n(5)]
+    pub signal: Option<u8>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TerminalSize {
+    #[n(0)]
+    pub rows: u16,
+    #[n(1)]
+    pub columns: u16,
+}
+
+/// The answer to [`Request::Usage`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Usage {
+    #[n(0)]
+    pub tasks: Vec<TaskUsage>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TaskUsage {
+    /// `service.number`
+    #[n(0)]
+    pub task: String,
+    /// Bytes.
+    #[n(1)]
+    pub memory: u64,
+    /// Processor time since the task's start, in microseconds.
+    #[n(2)]
+    pub busy_us: u64,
+}
+
+/// One thing that takes space on a node.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct DiskUse {
+    /// `volume`, `container`, `folder`, `images`, `copies` or `logs`; or `disk` for all of another file system that tasks write to.
+    #[n(0)]
+    pub kind: String,
+    #[n(1)]
+    pub name: String,
+    #[n(2)]
+    pub bytes: u64,
+    #[n(3)]
+    pub files: u64,
+}
+
+/// A message to the program of an [`ExecOrder`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ExecInput {
+    #[n(0)]
+    Data(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
+    /// Closes the program's standard input.
+    #[n(1)]
+    End,
+    #[n(2)]
+    Resize(#[n(0)] TerminalSize),
+}
+
+/// A message from the program of an [`ExecOrder`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ExecOutput {
+    #[n(0)]
+    Started,
+    /// The reason why the program was not started, as a message for the user.
+    #[n(1)]
+    Refused(#[n(0)] String),
+    #[n(2)]
+    Out(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
+    #[n(3)]
+    Err(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
+    /// Always the last message.
+    #[n(4)]
+    Ended(#[n(0)] Exit),
+}
+
+/// From the daemon to the runner.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Request {
+    #[n(0)]
+    Hello(#[n(0)] NodeInfo),
+    #[n(1)]
+    Call {
+        #[n(0)]
+        id: u64,
+        #[n(1)]
+        call: TaskCall,
+        /// The configuration of the image. Set only if `call` is the `Start` of a container.
+        #[n(2)]
+        image: Option<Box<ImageConfig>>,
+    },
+    /// The first and only request on a connection of its own. [`ExecInput`] and [`ExecOutput`] follow.
+    #[n(2)]
+    Exec(#[n(0)] ExecOrder),
+    /// Like `Exec`, but the program runs as `user`. This is a request of its own, because an older runner would skip an unknown field and run
+    /// the program as the task's user. An unknown request makes it close the connection.
+    #[n(7)]
+    ExecAs {
+        #[n(0)]
+        order: ExecOrder,
+        /// `user` or `user:group`.
+        #[n(1)]
+        user: String,
+    },
+    /// The first and only request on a connection of its own. [`Usage`] follows.
+    #[n(3)]
+    Usage,
+    /// The first and only request on a connection of its own. The SHA-256 of the runner's program follows, in hex.
+    #[n(4)]
+    Program,
+    /// The first and only request on a connection of its own. Asks the runner to replace its program. [`Renewal`] follows. Only a process
+    /// that already has the runner's privileges may ask for this.
+    #[n(5)]
+    Renew {
+        /// The program's absolute path.
+        #[n(0)]
+        program: String,
+    },
+    /// The first and only request on a connection of its own. Sent by the process `discod links`. [`LinkAnswer`] follows.
+    #[n(6)]
+    Link(#[n(0)] LinkRequest),
+    /// The first and only request on a connection of its own. `Done` or `Refused` of [`LinkAnswer`] follows, and then Docker's bytes.
+    #[n(220)]
+    Docker {
+        #[n(0)]
+        socket: String,
+        #[n(1)]
+        query: DockerQuery,
+    },
+    /// Unpack a layer of an image. This is the first and only request on a connection of its own. The daemon then sends the layer in the
+    /// form in which the registry stores it, and the runner answers with [`LayerAnswer`].
+    #[n(10)]
+    Layer {
+        /// The digest of the unpacked layer (`diff_id`).
+        #[n(0)]
+        digest: Digest,
+        /// The number of bytes of layer data that follow this request.
+        #[n(1)]
+        bytes: u64,
+        /// The image's layers below this one; the lowest comes first. A layer may contain a file without an entry for the file's parent
+        /// folder. Such a folder gets its owner and mode from these lower layers.
+        #[n(2)]
+        below: Vec<Digest>,
+    },
+    /// The first and only request on a connection of its own. The answer is a list of digests: those layers in `wanted` that are not
+    /// unpacked yet.
+    #[n(11)]
+    Layers {
+        #[n(0)]
+        wanted: Vec<Digest>,
+        /// Delete all other layers, except those of running tasks. `None`: delete nothing.
+        #[n(1)]
+        keep: Option<Vec<Digest>>,
+    },
+    /// The first and only request on a connection of its own. A list of `DiskState` follows: the runner's own disk, and those that
+    /// running tasks write to.
+    #[n(13)]
+    Disks,
+    /// The first and only request on a connection of its own. A list of [`DiskUse`] follows.
+    #[n(14)]
+    DiskUse,
+    /// The first and only request on a connection of its own. The answer says whether this path exists and is no empty folder.
+    #[n(15)]
+    IsFilled(#[n(0)] String),
+    /// The first and only request on a connection of its own. The answer is `None`, or what keeps containers from the network.
+    #[n(16)]
+    NetworkTrouble,
+    /// Work on the data of a volume. This is the first and only request on a connection of its own. [`VolumeAnswer`] follows.
+    #[n(12)]
+    Volume {
+        #[n(0)]
+        cluster: ClusterId,
+        /// Its full name.
+        #[n(1)]
+        name: String,
+        #[n(2)]
+        number: u64,
+        #[n(3)]
+        work: VolumeWork,
+        /// For [`VolumeWork::Fill`]: the maximum size of the new volume, in bytes.
+        #[n(12)]
+        size: Option<u64>,
+        /// See [`NodeInfo::volumes_device`].
+        #[n(13)]
+        device: Option<String>,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum VolumeWork {
+    #[n(0)]
+    Look,
+    #[n(1)]
+    Delete,
+    /// The daemon then sends a tar archive with the data, and shuts down its side of the connection to mark the end.
+    #[n(2)]
+    Fill,
+    /// Copy the volume, or restore it from a copy. The daemon then sends a `copies::message::ChildOrder`, and receives `FromChild` messages
+    /// as answers.
+    #[n(3)]
+    Copy,
+    /// Open or close the volume's disk. A `DiskOrder` follows.
+    #[n(4)]
+    Disk,
+}
+
+/// The answer to [`Request::Volume`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum VolumeAnswer {
+    #[n(0)]
+    Data(#[n(0)] VolumeData),
+    /// The reason for the failure, as a message for the user.
+    #[n(1)]
+    Refused(#[n(0)] String),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct VolumeData {
+    #[n(0)]
+    pub path: String,
+    /// Whether the volume's data folder exists. The folder is not created until the volume is first used.
+    #[n(1)]
+    pub exists: bool,
+    /// How much disk space the files use.
+    #[n(2)]
+    pub bytes: u64,
+    #[n(3)]
+    pub files: u64,
+    /// Counting stopped early, so the volume holds more than `bytes` and `files` say.
+    #[n(4)]
+    pub is_partial: bool,
+}
+
+/// Privileged operations that the runner performs for the processes `discod links` and `discod ingress`, which have no privileges
+/// themselves.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum LinkRequest {
+    /// Start `discod links` with the rights of the daemon, unless it is running already.
+    #[n(0)]
+    Begin {
+        /// The daemon's data dir.
+        #[n(0)]
+        folder: String,
+        /// The runner's socket.
+        #[n(1)]
+        runner: String,
+    },
+    /// Let a task connect to these links and ports, and to no others. A new task's program does not start until the task's links are open.
+    /// If the answer is [`LinkAnswer::NodeNetwork`], the process that sent the request opens the links itself, and then closes the
+    /// connection.
+    #[n(1)]
+    Open {
+        #[n(0)]
+        task: TaskNumber,
+        /// The index of each link, and the port.
+        #[n(1)]
+        ports: Vec<(u8, u16)>,
+        /// Whether the runner should send back the listening socket that accepts the task's connections.
+        #[n(2)]
+        listen: bool,
+    },
+    /// Return the address at which the node reaches a task that has a network of its own.
+    #[n(2)]
+    Find {
+        #[n(0)]
+        task: TaskNumber,
+    },
+    /// Listen on a port of the node, and send back the socket. The requesting process is not allowed to bind ports below 1024 itself.
+    #[n(3)]
+    Listen {
+        /// An IP address and a port.
+        #[n(0)]
+        address: String,
+        /// `::` leaves the same port of IPv4 free. An earlier release ignores this.
+        #[n(1)]
+        #[cbor(default)]
+        only_ipv6: bool,
+    },
+    /// Connect to a port of a task from inside its network, and send back the socket.
+    #[n(4)]
+    Connect {
+        #[n(0)]
+        task: TaskNumber,
+        #[n(1)]
+        port: u16,
+    },
+    /// Start the process `discod ingress`, under a dedicated Unix user.
+    #[n(5)]
+    BeginIngress {
+        /// The daemon's data dir.
+        #[n(0)]
+        folder: String,
+    },
+    /// Like `Begin` or `BeginIngress`, but the process is to replace the current one.
+    #[n(6)]
+    BeginSuccessor {
+        #[n(0)]
+        role: Resident,
+        #[n(1)]
+        folder: String,
+        #[n(2)]
+        runner: String,
+    },
+    /// Send duplicates of the listening sockets of a `discod links` or `discod ingress` that cannot hand them over itself. They follow
+    /// [`LinkAnswer::Count`].
+    #[n(7)]
+    ListenersOf {
+        #[n(0)]
+        pid: u32,
+    },
+    /// Count the TCP sockets of such a process.
+    #[n(8)]
+    CountSockets {
+        #[n(0)]
+        pid: u32,
+    },
+    /// Make the switch, unless it exists, and keep it while this connection is open. The answer is [`LinkAnswer::Switch`], or `Done` on a
+    /// node without root, which has none. Then any number of `SwitchOrder`s follow, each answered with `Done` or `Refused`. The program of
+    /// a task with an address starts when an order has named its seat.
+    #[n(9)]
+    Switch {
+        /// See `NetworkTable::own`.
+        #[n(0)]
+        own: Address,
+        /// See [`NodeInfo::host`].
+        #[n(1)]
+        host: String,
+    },
+    /// Make TCP sockets in the switch, not connected and not blocking. They follow [`LinkAnswer::Count`].
+    #[n(10)]
+    Sockets {
+        #[n(0)]
+        count: u8,
+        /// True: they reach public ports, on any node. False: they reach all ports of this node's tasks.
+        #[n(1)]
+        for_visitors: bool,
+    },
+    /// The answer is [`LinkAnswer::Traffic`].
+    #[n(11)]
+    Traffic,
+    /// Like `Listen`, for UDP.
+    #[n(12)]
+    BindUdp {
+        #[n(0)]
+        address: String,
+        #[n(1)]
+        #[cbor(default)]
+        only_ipv6: bool,
+    },
+    /// The answer is [`LinkAnswer::Holder`], or `Done` if no program has this address but those of the node itself and its tasks.
+    #[n(13)]
+    Holder {
+        #[n(0)]
+        address: String,
+        #[n(1)]
+        udp: bool,
+    },
+}
+
+/// A process of a node that keeps running while the daemon restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Resident {
+    #[n(0)]
+    Runner,
+    #[n(1)]
+    Links,
+    #[n(2)]
+    Ingress,
+}
+
+impl Resident {
+    /// The word after `discod` in its command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Resident::Runner => "runner",
+            Resident::Links => "links",
+            Resident::Ingress => "ingress",
+        }
+    }
+}
+
+/// A resident process that runs another program than its node's daemon.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OldProcess {
+    pub role: Resident,
+    /// 0: not known.
+    pub pid: u32,
+    pub why: WhyOld,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WhyOld {
+    /// The daemon will renew it shortly, or when its own program is confirmed.
+    Pending,
+    /// It takes no new connections, and exits when its open ones have ended.
+    HasConnections,
+    /// It is a runner that only root may renew.
+    NeedsRoot,
+    /// It gets its program from such a runner.
+    FollowsRunner,
+    /// The renewal has failed, and will be tried again. Contains the reason, as a message for the user.
+    Failed(String),
+}
+
+impl OldProcess {
+    /// `None`: the role or the code is from a newer release.
+    pub fn parse(role: &str, pid: u32, code: &str, why: &str) -> Option<OldProcess> {
+        let role = [Resident::Runner, Resident::Links, Resident::Ingress].into_iter().find(|known| known.name() == role)?;
+        let all = [WhyOld::Pending, WhyOld::HasConnections, WhyOld::NeedsRoot, WhyOld::FollowsRunner, WhyOld::Failed(why.into())];
+        Some(OldProcess { role, pid, why: all.into_iter().find(|known| known.code() == code)? })
+    }
+}
+
+impl WhyOld {
+    pub fn code(&self) -> &'static str {
+        match self {
+            WhyOld::Pending => "pending",
+            WhyOld::HasConnections => "has_connections",
+            WhyOld::NeedsRoot => "needs_root",
+            WhyOld::FollowsRunner => "follows_runner",
+            WhyOld::Failed(_) => "failed",
+        }
+    }
+}
+
+/// The answer to [`Request::Link`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum LinkAnswer {
+    #[n(0)]
+    Done,
+    /// The runner sends the socket's file descriptor after this message (see `disco_os::descriptor`). In an answer to `Open`, the socket
+    /// belongs to a container, and `pid` is the process whose exit ends that container.
+    #[n(1)]
+    Socket {
+        #[n(0)]
+        pid: u32,
+        /// When the process started, in clock ticks after boot.
+        #[n(1)]
+        started: u64,
+    },
+    /// The task uses the node's network, and ends when the process `pid` ends.
+    #[n(2)]
+    NodeNetwork {
+        #[n(0)]
+        pid: u32,
+        #[n(1)]
+        started: u64,
+    },
+    /// An IP address.
+    #[n(3)]
+    Address(#[n(0)] String),
+    /// The reason for the failure, as a message for the user.
+    #[n(4)]
+    Refused(#[n(0)] String),
+    /// The task is a container on a node without root. The node can reach the task only through ports of the node. The map gives the node's
+    /// port for each port that the task declares.
+    #[n(5)]
+    Ports(#[n(0)] BTreeMap<u16, u16>),
+    #[n(6)]
+    Count(#[n(0)] usize),
+    /// Descriptors follow: the name server's UDP socket and its TCP listener, the proxy's listener, the switch's file
+    /// `nf_conntrack_count`, and, if `has_tun`, a new queue of the TUN device that leads to other nodes.
+    #[n(7)]
+    Switch {
+        #[n(0)]
+        has_tun: bool,
+    },
+    /// The address of a task in the switch.
+    #[n(8)]
+    InSwitch(#[n(0)] Address),
+    #[n(9)]
+    Traffic(#[n(0)] Vec<Traffic>),
+    /// Like `sshd (process 12)`.
+    #[n(10)]
+    Holder(#[n(0)] String),
+}
+
+/// The answer to [`Request::Renew`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Renewal {
+    /// The new program sends this when it has found all tasks.
+    #[n(0)]
+    Done,
+    /// The reason why the runner's program was not replaced, as a message for the user.
+    #[n(1)]
+    Refused(#[n(0)] String),
+}
+
+/// The answer to [`Request::Layer`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum LayerAnswer {
+    #[n(0)]
+    Unpacked,
+    /// The reason for the failure, as a message for the user.
+    #[n(1)]
+    Refused(#[n(0)] String),
+    /// The disk has no room for the layer. `why` is a message for the user.
+    #[n(2)]
+    Full {
+        #[n(0)]
+        why: String,
+    },
+}
+
+/// From the runner to the daemon.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Reply {
+    /// A task that the runner knew before this connection, and its state.
+    #[n(0)]
+    Found {
+        #[n(0)]
+        order: Box<TaskOrder>,
+        #[n(1)]
+        event: TaskEvent,
+    },
+    /// All known tasks have now been reported.
+    #[n(1)]
+    AllFound {
+        /// Whether the runner understands `TaskCall::Lease`. An older runner closes the connection if it receives that call.
+        #[n(0)]
+        #[cbor(default)]
+        has_leases: bool,
+        /// Whether the runner builds the containers of `ContainerSpec::needs_newer_runner`.
+        #[n(1)]
+        #[cbor(default)]
+        keeps_files: bool,
+    },
+    #[n(2)]
+    Task {
+        #[n(0)]
+        number: TaskNumber,
+        #[n(1)]
+        event: TaskEvent,
+    },
+    /// The call with this id was carried out. All events that the call caused were sent before this message.
+    #[n(3)]
+    Done(#[n(0)] u64),
+    /// Only for a daemon that has set a share.
+    #[n(210)]
+    Share(#[n(0)] ShareTrouble),
+}

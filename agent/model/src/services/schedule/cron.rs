@@ -1,0 +1,94 @@
+//! Cron expressions, as defined in crontab(5): minute, hour, day of the month, month, day of the week.
+
+use super::ScheduleError;
+use crate::base::units::civil;
+use alloc::vec::Vec;
+
+const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
+const MINUTES_AN_HOUR: i64 = 60;
+const MINUTES_A_DAY: i64 = 1_440;
+
+/// Each field is a set of numbers, with one bit for each number.
+pub(super) struct Cron {
+    minutes: u64,
+    hours: u64,
+    days: u64,
+    months: u64,
+    weekdays: u64,
+    /// True if both the day of the month and the day of the week are restricted. A day then needs to match only one of the two.
+    is_either: bool,
+    is_hourly: bool,
+}
+
+impl Cron {
+    /// # Errors
+    /// The expression is invalid.
+    pub(super) fn parse(text: &str) -> Result<Cron, ScheduleError> {
+        let fields: Vec<&str> = text.split_whitespace().collect();
+        let [minute, hour, day, month, weekday] = fields[..] else {
+            return Err(ScheduleError::FieldCount { cron: text.into(), count: fields.len() });
+        };
+        let weekdays = set("day of the week", weekday, (0, 7), &WEEKDAYS)?;
+        Ok(Cron {
+            minutes: set("minute", minute, (0, 59), &[])?,
+            hours: set("hour", hour, (0, 23), &[])?,
+            days: set("day of the month", day, (1, 31), &[])?,
+            months: set("month", month, (1, 12), &MONTHS)?,
+            // Sunday is both 0 and 7.
+            weekdays: weekdays | weekdays >> 7,
+            is_either: !day.starts_with('*') && !weekday.starts_with('*'),
+            is_hourly: hour == "*",
+        })
+    }
+
+    pub(crate) fn is_hourly(&self) -> bool {
+        self.is_hourly
+    }
+
+    /// Whether the expression matches this minute. `minute` counts the minutes since 1970 in local time.
+    pub(super) fn matches(&self, minute: i64) -> bool {
+        let in_day = minute.rem_euclid(MINUTES_A_DAY);
+        has(self.minutes, in_day % MINUTES_AN_HOUR)
+            && has(self.hours, in_day / MINUTES_AN_HOUR)
+            && self.is_on(minute.div_euclid(MINUTES_A_DAY))
+    }
+
+    /// Whether the expression can match any minute on this day. `day` counts the days since 1970.
+    pub(super) fn is_on(&self, day: i64) -> bool {
+        let date = civil(day * MINUTES_A_DAY);
+        // 1970-01-01 was a Thursday.
+        let (by_date, by_week) = (has(self.days, date.day().into()), has(self.weekdays, (day + 4).rem_euclid(7)));
+        has(self.months, date.month().into()) && if self.is_either { by_date || by_week } else { by_date && by_week }
+    }
+}
+
+fn has(set: u64, number: i64) -> bool {
+    set >> number & 1 == 1
+}
+
+/// Reads a field like `1,10-20/5`. `names` lists the words that may be used instead of numbers; the first one stands for `min`.
+fn set(what: &'static str, text: &str, (min, max): (u32, u32), names: &[&str]) -> Result<u64, ScheduleError> {
+    let wrong = |part: &str| ScheduleError::Field { what, part: part.into(), min, max };
+    let number = |word: &str| {
+        let named = names.iter().position(|name| word.eq_ignore_ascii_case(name)).and_then(|at| u32::try_from(at).ok());
+        named.map(|at| at + min).or_else(|| word.parse().ok()).filter(|number| (min..=max).contains(number))
+    };
+    let mut all = 0;
+    for part in text.split(',') {
+        let (range, step) = part.split_once('/').map_or((part, Some(1)), |(range, step)| (range, step.parse().ok()));
+        let step = step.filter(|step| *step > 0).ok_or_else(|| wrong(part))?;
+        let (first, last) = match range.split_once('-') {
+            _ if range == "*" => (Some(min), Some(max)),
+            Some((first, last)) => (number(first), number(last)),
+            // `5/10` is short for `5-59/10`.
+            None => (number(range), if part.contains('/') { Some(max) } else { number(range) }),
+        };
+        let (Some(first), Some(last)) = (first, last) else { return Err(wrong(part)) };
+        if first > last {
+            return Err(wrong(part));
+        }
+        (first..=last).step_by(step).for_each(|number| all |= 1 << number);
+    }
+    Ok(all)
+}

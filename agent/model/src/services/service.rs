@@ -1,0 +1,570 @@
+//! Services as they are declared, and how newer copies replace older ones.
+
+use super::{
+    container::{ContainerSpec, Content, MountSource},
+    container_options::Surroundings,
+    docker::{DockerTarget, is_socket},
+    health::{Check, Health, Milestone},
+    log_drain::LogDrain,
+    schedule::Schedule,
+};
+use crate::{
+    base::{codec, ids::NodeId, limits::NAME_BYTES_MAX, units, units::option},
+    network::public::Public,
+    projects::{deploy_record::Source, key_socket::KeyAccess},
+};
+use alloc::{
+    borrow::ToOwned,
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+use core::ops::RangeInclusive;
+use minicbor::{Decode, Encode};
+
+pub use super::service_options::{PortScope, PortSpec, Replicas, Reserve, Restart, RestartPolicy, STOP_SIGNALS, Update};
+
+/// The Unix user ids that services get. Login accounts and system packages use lower ids (login.defs(5), Debian policy 9.2.2). Ids from
+/// 100,000 on are reserved for the containers of login accounts (subuid(5)).
+pub const USER_NUMBERS: RangeInclusive<u32> = 70_001..=99_998;
+/// The Unix user id of the process that serves public services (`agent/model/src/network/ingress.rs`).
+pub const USER_INGRESS: u32 = 99_999;
+/// The Unix user id that services share until an upgrade is finished. After the upgrade, each service has its own id.
+pub const USER_SHARED: u32 = 70_000;
+
+/// Whether a service may have this name: names are used in paths, links and DNS labels.
+pub fn is_name(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.chars().all(plain)
+}
+
+/// Whether a new service or volume may have this name. A leading dash is refused, because `disco` would parse the name as a flag. Earlier
+/// releases did not have this rule and may have stored such names, so [`is_name`] allows them.
+pub fn is_new_name(name: &str) -> bool {
+    is_name(name) && !name.starts_with('-')
+}
+
+/// Only the services that `disco run` and `update.before` make have this character in their names.
+const SINGLE: char = '~';
+
+/// The name of the service that `disco run` derives from `service`. `index` is the index of the log entry that creates it.
+pub fn single_name(service: &str, index: u64) -> String {
+    format!("{service}{SINGLE}{index}")
+}
+
+/// The reverse of `single_name`: returns the name of the original service. Returns `None` if `name` was declared in cluster.js.
+pub fn single_of(name: &str) -> Option<&str> {
+    name.split_once(SINGLE).map(|(service, _)| service)
+}
+
+/// A service's declaration, parsed and checked when it arrives. Field names end with their unit, like `_ms`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ServiceSpec {
+    /// Program and arguments, no shell.
+    #[n(0)]
+    pub command: Vec<String>,
+    #[n(1)]
+    pub cwd: Option<String>,
+    /// Where the nodes send the output of its tasks.
+    #[n(41)]
+    pub logs: Option<Box<LogDrain>>,
+    #[n(2)]
+    pub user: Option<String>,
+    /// Number of the signal that asks the process to end (default SIGTERM, 15).
+    #[n(3)]
+    pub stop_signal: u32,
+    /// If the process has not ended this long after the signal, it is killed.
+    #[n(4)]
+    pub stop_timeout_ms: u64,
+    #[n(5)]
+    pub env: BTreeMap<String, String>,
+    #[n(6)]
+    pub replicas: Replicas,
+    #[n(7)]
+    pub ports: Vec<PortSpec>,
+    /// How many bytes of memory a copy may use.
+    #[n(8)]
+    pub memory: Option<u64>,
+    /// Thousandths of a core.
+    #[n(9)]
+    pub cpus_milli: Option<u32>,
+    /// Labels that a node must have.
+    #[n(10)]
+    pub labels: BTreeMap<String, String>,
+    /// Avoid nodes that run these services, if another node is suitable.
+    #[n(11)]
+    pub avoid: Vec<String>,
+    #[n(12)]
+    pub restart: Restart,
+    /// A task without a health check counts as running when it has stayed up for this long.
+    #[n(13)]
+    pub grace_ms: u64,
+    #[n(14)]
+    pub update: Update,
+    /// `update.before`: the command of a migration (`model::services::migration`).
+    #[n(36)]
+    pub before: Option<Vec<String>>,
+    /// The image and the options of a container. `None`: the program is on the node, and `command` names it.
+    #[n(15)]
+    pub container: Option<Box<ContainerSpec>>,
+    /// Environment variables whose values are secrets of the service's project. Maps the variable's name to the secret's name.
+    #[n(16)]
+    pub env_secrets: Option<BTreeMap<String, String>>,
+    /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms` decides.
+    #[n(17)]
+    pub health: Option<Health>,
+    /// The milestones that other services must reach before this service starts for the first time or is updated. At a boot, it waits
+    /// for those on its own node.
+    #[n(18)]
+    pub after: Option<BTreeMap<String, Milestone>>,
+    /// If set, the program does not run permanently. It is started at the scheduled times and runs until it exits.
+    #[n(19)]
+    pub schedule: Option<Box<Schedule>>,
+    /// The services that a task can call. Maps the host name that the task uses to the service's name.
+    #[n(20)]
+    pub links: Option<BTreeMap<String, String>>,
+    /// If set, the service has no tasks, and links to the service lead to this address outside the cluster, like `10.0.0.9:5432`.
+    #[n(21)]
+    pub external: Option<String>,
+    /// Like `external`, but links lead to a container of a node's Docker.
+    #[n(39)]
+    pub docker: Option<Box<DockerTarget>>,
+    /// Arguments whose values are secrets. Maps an index in `command` to the secret's name. `command` has an empty string at that index.
+    #[n(22)]
+    pub command_secrets: Option<BTreeMap<u32, String>>,
+    /// The domain names under which visitors reach the service.
+    #[n(23)]
+    pub public: Option<Box<Public>>,
+    /// `None`: the limits `memory` and `cpus_milli` are reserved.
+    #[n(24)]
+    pub reserve: Option<Reserve>,
+    /// The service restarts whenever one of these services is restarted or updated.
+    #[n(25)]
+    pub restart_with: Option<Vec<String>>,
+    /// `Some(true)`: the copies are spread over the values of the nodes' label `zone` first, and then over the nodes.
+    #[n(26)]
+    pub spread_zones: Option<bool>,
+    /// The networks of the service, each with the service's host names there. All members of a network can call each other. The first name
+    /// wins over other members' later names.
+    #[n(27)]
+    pub networks: Option<BTreeMap<String, Vec<String>>>,
+    /// A task is stopped after this long without a connection, and the next one starts it (`model::services::sleep`).
+    #[n(29)]
+    pub sleep_ms: Option<u64>,
+    /// The service is a build on this node (`model::projects::builds`). It gets the node's cache, and a low priority. No script can declare this.
+    #[n(31)]
+    pub builds_on: Option<NodeId>,
+    /// Set if `cluster.deploy` has declared the service.
+    #[n(35)]
+    pub deploy: Option<Box<Source>>,
+    /// `Some(true)`: volunteers' nodes may get its secrets and volumes (kind 9).
+    #[n(42)]
+    pub on_volunteers: Option<bool>,
+}
+
+impl Default for ServiceSpec {
+    fn default() -> ServiceSpec {
+        ServiceSpec {
+            command: Vec::new(),
+            cwd: None,
+            logs: None,
+            user: None,
+            stop_signal: 15,
+            stop_timeout_ms: 10_000,
+            env: BTreeMap::new(),
+            replicas: Replicas::Count(1),
+            ports: Vec::new(),
+            memory: None,
+            cpus_milli: None,
+            labels: BTreeMap::new(),
+            avoid: Vec::new(),
+            restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: None },
+            grace_ms: 1_000,
+            update: Update::default(),
+            before: None,
+            container: None,
+            env_secrets: None,
+            health: None,
+            after: None,
+            links: None,
+            external: None,
+            docker: None,
+            command_secrets: None,
+            schedule: None,
+            deploy: None,
+            public: None,
+            reserve: None,
+            restart_with: None,
+            spread_zones: None,
+            networks: None,
+            sleep_ms: None,
+            builds_on: None,
+            on_volunteers: None,
+        }
+    }
+}
+
+impl ServiceSpec {
+    /// The host names at which the service is public.
+    pub fn public_hosts(&self) -> impl Iterator<Item = &str> {
+        let names = self.public.iter().flat_map(|public| &public.names);
+        names.map(|name| name.host.as_str()).filter(|host| !host.is_empty())
+    }
+
+    /// The services that decide who may visit this one.
+    pub fn auth_services(&self) -> impl Iterator<Item = &str> {
+        self.public.iter().flat_map(|public| public.auths()).map(|auth| auth.service.as_str())
+    }
+
+    /// The kind of a log command that contains this spec: the newest kind that introduced a field that is set here.
+    pub fn kind(&self) -> u32 {
+        let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
+        if self.on_volunteers.is_some()
+            || self.surroundings().is_some_and(Surroundings::is_of_kind_9)
+            || self.after.iter().flatten().any(|(_, milestone)| milestone.accepts_failure())
+            || self.container.iter().flat_map(|container| &container.devices).any(|device| device == "/dev")
+            || self.shares_volumes_among_tasks()
+            || self.update.shares_data.or(self.update.written_rollback).is_some()
+            || self.health.as_ref().is_some_and(|health| health.headers.is_some())
+            || self.ports.iter().any(|port| port.scope.is_some())
+            || self.logs.as_ref().is_some_and(|logs| logs.requests.is_some())
+            || routes.any(|route| route.options.upload_bytes_max.is_some())
+        {
+            return 9;
+        }
+        if self.reserve.is_some() || self.restart_with.is_some() || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8()) {
+            return 8;
+        }
+        if matches!(self.replicas, Replicas::Range(_))
+            || self.logs.is_some()
+            || self.spread_zones.is_some()
+            || self.docker.is_some()
+            || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8)
+        {
+            return 8;
+        }
+        if self.needs_newer_runner() || self.public.as_ref().is_some_and(|public| public.routes.is_some()) {
+            return 8;
+        }
+        let is_new = self.container.is_some()
+            || self.env_secrets.is_some()
+            || self.health.is_some()
+            || self.after.is_some()
+            || self.links.is_some()
+            || self.external.is_some()
+            || self.command_secrets.is_some()
+            || self.schedule.is_some()
+            || self.public.is_some();
+        if is_new { 7 } else { 2 }
+    }
+
+    /// Whether the runner of kind 7 would start the task in another way, because it skips the fields that it does not know.
+    pub fn needs_newer_runner(&self) -> bool {
+        self.networks.is_some()
+            || self.before.is_some()
+            || self.sleep_ms.is_some()
+            || self.builds_on.is_some()
+            || self.deploy.is_some()
+            || self.ports.iter().any(|port| port.at.is_some())
+            || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
+    }
+
+    /// What a node must have free for one task. Tasks that sleep take turns, so their limits are not reserved.
+    pub fn reserved(&self) -> Reserve {
+        self.reserve.or(self.sleep_ms.map(|_| Reserve::default())).unwrap_or(Reserve { memory: self.memory, cpus_milli: self.cpus_milli })
+    }
+
+    /// Whether the service is declared with at most one copy.
+    pub fn has_one_task(&self) -> bool {
+        matches!(self.replicas, Replicas::Count(0 | 1))
+    }
+
+    /// As with Docker, all copies of a Compose service use its volumes, and so run on one node.
+    pub fn shares_volumes_among_tasks(&self) -> bool {
+        let has_volume = self.container.iter().any(|container| container.volumes().next().is_some());
+        has_volume && self.is_of_compose() && matches!(self.replicas, Replicas::Count(2..))
+    }
+
+    pub fn surroundings(&self) -> Option<&Surroundings> {
+        self.container.as_ref()?.surroundings.as_deref()
+    }
+
+    /// What its tasks may do with the keys of their project.
+    pub fn key_access(&self) -> Option<KeyAccess> {
+        self.surroundings()?.keys
+    }
+
+    /// The names of the secrets that a node needs for each task.
+    pub fn secrets(&self) -> impl Iterator<Item = &str> {
+        let files = self.container.iter().flat_map(|container| container.files.values());
+        let files = files.filter_map(|content| if let Content::Secret(name) = content { Some(name) } else { None });
+        let arguments = self.command_secrets.iter().flat_map(BTreeMap::values);
+        let of_logs = self.logs.iter().flat_map(|logs| logs.secrets());
+        self.env_secrets.iter().flat_map(BTreeMap::values).chain(arguments).chain(files).chain(of_logs).map(String::as_str)
+    }
+
+    /// Returns the volumes and the written node folders that the service uses. This data binds the service to the node that stores it.
+    /// Folders are left out if the service has several copies, because the copies use the same path on different nodes on purpose.
+    pub fn data(&self) -> impl Iterator<Item = &str> {
+        let single = self.has_one_task();
+        let mounts = self.container.iter().flat_map(|container| &container.mounts);
+        let own = mounts.filter_map(move |mount| match &mount.source {
+            MountSource::Node(path) if single && !mount.read_only => Some(path.as_str()),
+            source => source.volume(),
+        });
+        own.chain(self.container.iter().flat_map(|container| container.shares.iter().flatten()).map(String::as_str))
+    }
+
+    /// Whether two copies can run on one node at the same time.
+    pub fn may_overlap(&self) -> bool {
+        !self.has_public_port() && self.may_start_first()
+    }
+
+    /// Whether an update may start a new copy before it stops an old one. This is allowed for a container with public TCP ports, but the
+    /// new copy needs a different node. The ports stay reachable, because every node forwards them to wherever the copy runs.
+    pub fn may_start_first(&self) -> bool {
+        // A container in the node's network opens its ports directly on the node, so two copies would conflict.
+        let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
+        let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || port.is_host_mode() || self.container.is_none());
+        let needs_its_data = self.data().next().is_some() && self.update.shares_data.is_none();
+        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.network_owner().is_none() && !needs_its_data
+    }
+
+    /// The spec of the task that `disco run` makes. The task has the same environment, files, volumes and links as the service. Its first
+    /// process does nothing but wait until it is killed.
+    pub fn for_single_task(&self) -> ServiceSpec {
+        // This count is not the number of tasks: `replicas_by_hand` sets that number to one. Replace `EveryNode` with two and not with one,
+        // because with a count of one, `data` would bind the service to the node whose folders it writes to.
+        let replicas = if matches!(self.replicas, Replicas::Count(_)) { self.replicas } else { Replicas::Count(2) };
+        let restart = Restart { policy: RestartPolicy::Never, ..self.restart };
+        // Remove the fixed ports, because the service's regular tasks already use them.
+        let scope = |port: &PortSpec| port.scope.filter(|scope| *scope == PortScope::Closed);
+        let ports = self.ports.iter().map(|port| PortSpec { public: None, at: None, scope: scope(port), ..port.clone() }).collect();
+        let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
+        let update = Update::default();
+        // The service's health check would fail, because this task does not run the service's program.
+        let health = Some(Health { check: Some(Check::Off), ..Health::default() });
+        // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
+        let (after, schedule, public, restart_with) = (None, None, None, None);
+        let networks = self.networks.as_ref().map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
+        let mut container = self.container.clone();
+        container.iter_mut().flat_map(|container| &mut container.surroundings).for_each(|around| around.post_start = None);
+        ServiceSpec {
+            container,
+            networks,
+            replicas,
+            restart,
+            ports,
+            stop_signal,
+            stop_timeout_ms,
+            grace_ms,
+            update,
+            health,
+            after,
+            before: None,
+            logs: None,
+            schedule,
+            public,
+            restart_with,
+            sleep_ms: None,
+            deploy: None,
+            ..self.clone()
+        }
+    }
+
+    /// The volumes and folders of the node that a task may change.
+    pub fn written(&self) -> BTreeSet<&str> {
+        let mounts = self.container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only);
+        mounts.filter_map(|mount| mount.source.volume()).chain(self.data().filter(|name| name.starts_with('/'))).collect()
+    }
+
+    /// Whether the service has a fixed port: then two copies cannot run on one node at the same time.
+    pub fn has_public_port(&self) -> bool {
+        self.ports.iter().any(|p| p.public.is_some())
+    }
+
+    /// The ports to which a route lets only some visitors through.
+    pub fn protected_ports(&self) -> BTreeSet<u16> {
+        let first = self.ports.iter().find(|port| !port.udp).map(|port| port.port);
+        let routes = self.public.as_ref().map(|public| public.all_routes()).unwrap_or_default();
+        routes.iter().filter(|route| route.is_protected()).filter_map(|route| route.port.or(first)).collect()
+    }
+
+    /// The ports without `public` that not even private callers reach: by their option, or because a route protects them.
+    pub fn closed_ports(&self) -> BTreeSet<u16> {
+        let protected = self.protected_ports();
+        let is_closed = |port: &&PortSpec| port.scope == Some(PortScope::Closed) || protected.contains(&port.port);
+        self.ports.iter().filter(|port| port.public.is_none()).filter(is_closed).map(|port| port.port).collect()
+    }
+
+    /// Whether visitors are to reach the first port, and there is none.
+    pub fn lacks_public_port(&self) -> bool {
+        let needs_first = self.public.iter().flat_map(|public| public.ports()).any(|port| port.is_none());
+        needs_first && self.external.is_none() && self.ports.iter().all(|port| port.udp)
+    }
+
+    /// Whether the owner of a node could read secrets or data of the service.
+    pub fn has_secrets_or_data(&self) -> bool {
+        self.secrets().next().is_some() || self.data().next().is_some()
+    }
+
+    /// The size of one task's order in bytes: the encoded spec, plus 128 bytes for the service's name and some numbers.
+    pub fn weight(&self) -> usize {
+        128 + codec::encoded_len(self)
+    }
+
+    /// Returns each option's name in cluster.js and its value, so that `disco plan` can show the changes. An unset option has an empty
+    /// value. `replicas` is left out, because an administrator may have overridden it (`ServiceRecord::replicas_by_hand`).
+    pub fn options(&self) -> Vec<(String, Vec<String>)> {
+        // This pattern has no `..` on purpose: if a field is added to the struct but not here, the compiler reports it.
+        let ServiceSpec {
+            command,
+            cwd,
+            logs,
+            user,
+            stop_signal,
+            stop_timeout_ms,
+            env,
+            replicas: _,
+            ports,
+            memory,
+            cpus_milli,
+            labels,
+            avoid,
+            restart,
+            grace_ms,
+            update,
+            before,
+            container,
+            env_secrets,
+            health,
+            after,
+            links,
+            external,
+            docker,
+            command_secrets,
+            schedule,
+            public,
+            reserve,
+            restart_with,
+            spread_zones,
+            deploy,
+            networks,
+            sleep_ms,
+            builds_on: _,
+            on_volunteers,
+        } = self;
+        let secret = |name: &String| Content::Secret(name.clone()).to_string();
+        let mut command = command.clone();
+        for (at, name) in command_secrets.iter().flatten() {
+            command.get_mut(*at as usize).into_iter().for_each(|argument| *argument = secret(name));
+        }
+        let order = match (update.start_first, update.shares_data) {
+            (true, Some(_)) => "start-first, also on its volumes",
+            (true, None) => "start-first",
+            (false, _) => "stop-first",
+        };
+        let mut options = vec![
+            option("command", command),
+            option("cwd", cwd.clone()),
+            option("user", user.clone()),
+            option("external", external.clone().or(docker.as_ref().map(ToString::to_string))),
+            option("memory", memory.map(units::size)),
+            option("cpus", cpus_milli.map(|milli| units::cores(milli.into()))),
+            option("reserve.memory", reserve.and_then(|reserve| reserve.memory).map(units::size)),
+            option("reserve.cpus", reserve.and_then(|reserve| reserve.cpus_milli).map(|milli| units::cores(milli.into()))),
+            option("ports", ports.iter().map(PortSpec::to_string)),
+            option("sleep", sleep_ms.map(units::duration)),
+            option("place.avoid", avoid.clone()),
+            option("place.spread", spread_zones.map(|_| "zone".to_owned())),
+            option("place.volunteers", on_volunteers.map(|is_on| is_on.to_string())),
+            option("restart.policy", [restart.policy.as_str().to_owned()]),
+            option("restart.backoff", [units::duration(restart.backoff_ms)]),
+            option("restart.max", restart.max.map(|max| max.to_string())),
+            option("restart.with", restart_with.clone().unwrap_or_default()),
+            option("stop.signal", [signal_name(*stop_signal)]),
+            option("stop.timeout", [units::duration(*stop_timeout_ms)]),
+            option("update.order", [order.to_owned()]),
+            option("update.before", before.clone().unwrap_or_default()),
+            option("update.parallel", [update.parallel.to_string()]),
+            option("update.rollback", update.written_rollback.map(|is_on| is_on.to_string())),
+            option("update.deadline", [units::duration(update.deadline_ms)]),
+        ];
+        options.extend(env.iter().map(|(key, value)| option(&format!("env.{key}"), [value.clone()])));
+        options.extend(env_secrets.iter().flatten().map(|(key, name)| option(&format!("env.{key}"), [secret(name)])));
+        options.extend(links.iter().flatten().map(|(name, service)| option(&format!("links.{name}"), [service.clone()])));
+        options.extend(networks.iter().flatten().map(|(network, names)| option(&format!("networks.{network}"), names.clone())));
+        options.extend(deploy.iter().flat_map(|source| source.options()));
+        options.extend(logs.iter().flat_map(|logs| logs.options()));
+        options.extend(public.iter().flat_map(|public| public.options()));
+        options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
+        options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));
+        options.extend(container.iter().flat_map(|container| container.options()));
+        // The fields `health.grace_ms` and `grace_ms` differ in meaning but share one option name. If `health.grace_ms` is set, show that.
+        if health.as_ref().is_none_or(|health| health.grace_ms.is_none()) {
+            options.push(option("health.grace", [units::duration(*grace_ms)]));
+        }
+        options.extend(health.iter().flat_map(Health::options));
+        if let Some(Schedule { cron, zone, overlap }) = schedule.as_deref() {
+            options.push(option("schedule", [cron.clone()]));
+            options.extend(zone.iter().map(|zone| option("schedule.zone", [zone.name.clone()])));
+            options.push(option("schedule.overlap", [overlap.to_string()]));
+        }
+        options
+    }
+
+    /// Whether a process that was started with one spec may keep running with the other spec. It may if the specs differ only in fields
+    /// that do not affect the process. `data` must be equal too: the number of copies decides whether a folder of the node binds the
+    /// service to that node, and the state records this binding only when it creates a new task.
+    pub fn runs_alike(&self, other: &ServiceSpec) -> bool {
+        let process = |s: &ServiceSpec| ServiceSpec {
+            replicas: Replicas::EveryNode,
+            avoid: Vec::new(),
+            spread_zones: None,
+            on_volunteers: None,
+            ports: s.ports.iter().map(|port| PortSpec { scope: None, ..port.clone() }).collect(),
+            stop_signal: 0,
+            stop_timeout_ms: 0,
+            restart: Restart { policy: RestartPolicy::Always, backoff_ms: 0, max: None },
+            grace_ms: 0,
+            update: Update::default(),
+            before: None,
+            after: None,
+            public: None,
+            restart_with: None,
+            // Nobody has counted the open connections of a task that started without `sleep`.
+            sleep_ms: s.sleep_ms.map(|_| 0),
+            ..s.without_image_volumes()
+        };
+        process(self) == process(other) && self.data().eq(other.data())
+    }
+
+    /// The spec without what it knows about the `VOLUME`s of its image. All that follows from them is in the mounts.
+    pub fn without_image_volumes(&self) -> ServiceSpec {
+        let mut spec = self.clone();
+        spec.container.iter_mut().for_each(|container| container.image_volumes = None);
+        spec
+    }
+
+    /// Whether the service has no tasks, and stands for an address or for a container of Docker.
+    pub fn is_external(&self) -> bool {
+        self.external.is_some() || self.docker.is_some()
+    }
+
+    /// See `Surroundings::docker_api`.
+    pub fn chooses_docker_api(&self) -> bool {
+        self.surroundings().is_some_and(|around| around.docker_api.is_some())
+    }
+
+    pub fn mounts_docker_socket(&self) -> bool {
+        let mut mounts = self.container.iter().flat_map(|container| &container.mounts);
+        mounts.any(|mount| matches!(&mount.source, MountSource::Node(path) if is_socket(path)))
+    }
+}
+
+fn signal_name(number: u32) -> String {
+    STOP_SIGNALS.iter().find(|(_, known)| *known == number).map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
+}

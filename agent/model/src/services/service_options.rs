@@ -1,0 +1,188 @@
+//! The options of a service that have types of their own: copies, ports, restarts, updates and reservations.
+
+use crate::machines::load::ReplicaRange;
+use alloc::string::String;
+use core::{fmt, net::IpAddr};
+use minicbor::{Decode, Encode};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Replicas {
+    #[n(0)]
+    Count(#[n(0)] u32),
+    #[n(1)]
+    EveryNode,
+    /// Kind 8.
+    #[n(230)]
+    Range(#[n(0)] ReplicaRange),
+}
+
+impl Replicas {
+    /// `None`: it depends on the number of nodes.
+    pub fn most(self) -> Option<u32> {
+        match self {
+            Replicas::Count(count) => Some(count),
+            Replicas::Range(range) => Some(range.max),
+            Replicas::EveryNode => None,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PortSpec {
+    /// The declared port number: 1 to 65535. The process gets the real port in `DISCO_PORT_<declared>`.
+    #[n(0)]
+    pub port: u16,
+    /// A fixed port on the node. An update of a service with such a port stops the old copy before it starts the new one.
+    #[n(1)]
+    pub public: Option<u16>,
+    #[n(2)]
+    pub udp: bool,
+    /// The only IP address at which `public` is open.
+    #[n(3)]
+    pub at: Option<String>,
+    /// Kind 9.
+    #[n(4)]
+    pub scope: Option<PortScope>,
+}
+
+/// Narrows who reaches a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum PortScope {
+    /// `private: false`, without `public`: no other machine reaches it at the node.
+    #[n(0)]
+    Closed,
+    /// `mode: "host"`, with `public`: only nodes with a task open it.
+    #[n(1)]
+    Host,
+}
+
+impl PortSpec {
+    pub fn is_host_mode(&self) -> bool {
+        self.scope == Some(PortScope::Host)
+    }
+
+    pub fn address(&self) -> Option<IpAddr> {
+        self.at.as_ref()?.parse().ok()
+    }
+
+    /// Whether only the node itself can reach `public`.
+    pub fn is_local(&self) -> bool {
+        self.address().is_some_and(|address| address.to_canonical().is_loopback())
+    }
+
+    /// Whether one node cannot open both.
+    pub fn collides_with(&self, other: &PortSpec) -> bool {
+        let single = |port: &PortSpec| port.address().filter(|address| !address.is_unspecified());
+        self.public.is_some()
+            && (self.public, self.udp) == (other.public, other.udp)
+            && single(self).zip(single(other)).is_none_or(|(one, other)| one == other)
+    }
+}
+
+impl fmt::Display for PortSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.port)?;
+        match (self.public, &self.at) {
+            (Some(public), Some(at)) => write!(f, "={at}:{public}")?,
+            (Some(public), None) => write!(f, "={public}")?,
+            (None, _) => {}
+        }
+        f.write_str(if self.udp { "/udp" } else { "" })?;
+        f.write_str(match self.scope {
+            None => "",
+            Some(PortScope::Closed) => " (closed)",
+            Some(PortScope::Host) => " (host)",
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Restart {
+    #[n(0)]
+    pub policy: RestartPolicy,
+    /// The wait before the first restart. The wait doubles with each restart, up to a minute. After the task has stayed up for a minute,
+    /// the wait is this value again.
+    #[n(1)]
+    pub backoff_ms: u64,
+    /// The maximum number of consecutive restarts, after which the task is not restarted again. `None`: no limit.
+    #[n(2)]
+    pub max: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum RestartPolicy {
+    #[n(0)]
+    Always,
+    #[n(1)]
+    OnFailure,
+    #[n(2)]
+    Never,
+}
+
+impl RestartPolicy {
+    pub const ALL: [RestartPolicy; 3] = [RestartPolicy::Always, RestartPolicy::OnFailure, RestartPolicy::Never];
+
+    /// The policy's name in cluster.js.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            RestartPolicy::Always => "always",
+            RestartPolicy::OnFailure => "on-failure",
+            RestartPolicy::Never => "never",
+        }
+    }
+}
+
+/// The migration that the newest version of a service still needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Migration {
+    /// It has not begun, or has failed.
+    #[n(0)]
+    Due,
+    #[n(1)]
+    Running,
+}
+
+/// The signals that may end a task, by their names in cluster.js. The numbers are the same on x86-64 and arm64 (signal(7)).
+pub const STOP_SIGNALS: [(&str, u32); 8] =
+    [("SIGHUP", 1), ("SIGINT", 2), ("SIGQUIT", 3), ("SIGKILL", 9), ("SIGUSR1", 10), ("SIGUSR2", 12), ("SIGTERM", 15), ("SIGWINCH", 28)];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Update {
+    /// Whether the new copy starts before the old one stops.
+    #[n(0)]
+    pub start_first: bool,
+    /// Number of copies that are replaced at a time.
+    #[n(1)]
+    pub parallel: u32,
+    /// As the user has written it, or else whether the service declares a health check. See `ServiceSpec::goes_back`.
+    #[n(2)]
+    pub rollback: bool,
+    /// See `ServiceSpec::update_deadline_ms`.
+    #[n(3)]
+    pub deadline_ms: u64,
+    /// `Some(true)`: the user has written `order: "start-first"` for a service with data, so two tasks may write to it (kind 9).
+    /// `start_first` cannot say that, because it is true by default.
+    #[n(4)]
+    pub shares_data: Option<bool>,
+    /// `rollback`, if the user has written it (kind 9).
+    #[n(5)]
+    pub written_rollback: Option<bool>,
+}
+
+impl Default for Update {
+    fn default() -> Update {
+        Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 300_000, shares_data: None, written_rollback: None }
+    }
+}
+
+/// What placement sets aside for each task.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Reserve {
+    /// Bytes.
+    #[n(0)]
+    pub memory: Option<u64>,
+    #[n(1)]
+    pub cpus_milli: Option<u32>,
+}

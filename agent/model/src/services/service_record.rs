@@ -1,0 +1,140 @@
+//! What the cluster stores of a service: its versions, and how far the newest one is rolled out.
+
+use super::{
+    halt::Halt,
+    schedule::{Runs, Schedule},
+    service::ServiceSpec,
+    service_options::Migration,
+    task_report::HeldFiles,
+};
+use crate::{
+    base::ids::TaskNumber,
+    projects::{
+        deploy_record::DeployRecord,
+        rollback::{ChangedData, UpdateOrigin},
+    },
+    volumes::update_copy::{UpdateCopies, UpdateCopy},
+};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// A service in the replicated state.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ServiceRecord {
+    #[n(0)]
+    pub name: String,
+    /// Each change of the spec, each restart and each rollback raises the version. Tasks of older versions are replaced, unless their
+    /// processes may keep running.
+    #[n(1)]
+    pub version: u64,
+    /// The specs by version. The map keeps the newest version, the last version that was rolled out completely, the version that `rollback`
+    /// restores, and the versions of existing tasks.
+    #[n(2)]
+    pub specs: BTreeMap<u64, ServiceSpec>,
+    /// The number of copies that an administrator or a script has set. It overrides the declared number until the next `disco apply`, or
+    /// until the declaration in cluster.js changes.
+    #[n(3)]
+    pub replicas_by_hand: Option<u32>,
+    /// The number within `Replicas::Range` that the load has led to (kind 8). It outlasts leaders and versions.
+    #[n(22)]
+    pub replicas_for_load: Option<u32>,
+    #[n(4)]
+    pub roll: Rollout,
+    // Do not use 5: it belonged to a field that was removed.
+    /// The newest earlier version that was rolled out completely. `rollback_target` begins its search here.
+    #[n(6)]
+    pub last_completed: Option<u64>,
+    /// Becomes true when all wanted copies run, and false when copies are missing. A new copy that is still starting counts as missing only
+    /// after it has failed. Each change of this flag adds the event `service.healthy` or `service.degraded`.
+    #[n(7)]
+    pub healthy: bool,
+    /// `None`: the service has no schedule.
+    #[n(8)]
+    pub runs: Option<Box<Runs>>,
+    /// The version created by the most recent restart or secret change. Tasks of earlier versions must be replaced, even if a later
+    /// version has the same program.
+    #[n(9)]
+    pub renewed: Option<u64>,
+    /// If this version is a rollback after a stopped update: why that update stopped.
+    #[n(10)]
+    pub went_back: Option<String>,
+    /// If the service has one task: `TaskRecord::host` of all its tasks.
+    #[n(11)]
+    pub host: Option<u64>,
+    /// What its tasks have last reported as held back. It stays when these tasks are gone, because they may fail for lack of the files.
+    #[n(12)]
+    pub held_files: Option<Vec<HeldFiles>>,
+    /// See [`ServiceRecord::copies`] (kind 8).
+    #[n(13)]
+    pub update_copies: Option<Vec<UpdateCopy>>,
+    /// No task of the newest version starts while this is set (kind 8).
+    #[n(14)]
+    pub migration: Option<Migration>,
+    /// The task of the migration that has stopped this update, or the one from which the service went back.
+    #[n(15)]
+    pub failed_migration: Option<TaskNumber>,
+    /// The fingerprints of the specs that have needed a migration since the last one succeeded.
+    #[n(16)]
+    pub unmigrated: Option<Vec<u64>>,
+    /// Set from `disco stop` until the service runs again (kind 8).
+    #[n(31)]
+    pub halt: Option<Halt>,
+    /// See `ServiceSpec::deploy`.
+    #[n(18)]
+    pub deploy: Option<Box<DeployRecord>>,
+    /// If the service mounts host paths: the node of the task that was forgotten last (kind 9).
+    #[n(32)]
+    pub last_node: Option<crate::base::ids::NodeId>,
+    /// Kind 9.
+    #[n(33)]
+    pub ports_in_use: Option<Vec<(crate::base::ids::NodeId, crate::network::link::PortInUse)>>,
+    /// Kind 9.
+    #[n(34)]
+    pub origin: Option<UpdateOrigin>,
+    /// Kind 9.
+    #[n(35)]
+    pub changed_data: Option<Box<ChangedData>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Rollout {
+    /// The tasks of the newest version are being started, or wait for another service.
+    #[n(0)]
+    InProgress,
+    #[n(1)]
+    Done,
+    /// The update failed, for this reason. The old tasks are kept.
+    #[n(2)]
+    Stopped(#[n(0)] String),
+}
+
+impl ServiceRecord {
+    pub fn spec(&self) -> &ServiceSpec {
+        self.specs.get(&self.version).expect("the newest version's spec is always kept")
+    }
+
+    /// The spec of `last_completed`.
+    pub fn completed_spec(&self) -> Option<&ServiceSpec> {
+        self.specs.get(&self.last_completed?)
+    }
+
+    /// The copies of its volumes that were asked for when it last got a new image.
+    pub fn copies(&self) -> UpdateCopies<'_> {
+        UpdateCopies(self.update_copies.as_deref().unwrap_or_default())
+    }
+
+    /// The version that `rollback` restores: of the versions up to `last_completed`, the newest whose spec differs from the current one.
+    pub fn rollback_target(&self) -> Option<u64> {
+        let before = self.specs.range(..=self.last_completed?).rev();
+        before.filter(|(version, _)| **version != self.version).find(|(_, spec)| *spec != self.spec()).map(|(version, _)| *version)
+    }
+
+    /// Called when the service gets a version with this schedule. If the schedule has changed, the leader must compute the next time again.
+    pub fn reschedule(&mut self, schedule: Option<&Schedule>) {
+        match schedule {
+            None => self.runs = None,
+            Some(new) if self.spec().schedule.as_deref() != Some(new) => self.runs.get_or_insert_default().next_ms = None,
+            Some(_) => {}
+        }
+    }
+}

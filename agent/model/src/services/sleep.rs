@@ -1,0 +1,106 @@
+//! Services that sleep while nobody uses them.
+//!
+//! All TCP connections to such a task pass `discod links` on the task's node. That process tells the daemon which tasks are idle and which
+//! are called, and the daemon stops and starts them. To the cluster, a sleeping task is a running task without a process.
+
+use super::{
+    service::ServiceSpec,
+    task_report::{TaskSeen, TaskState},
+};
+use crate::base::ids::TaskNumber;
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+    vec::Vec,
+};
+use minicbor::{Decode, Encode};
+
+/// The state that people see, and the `failure` of a stop for sleep. The runner records that, so the next daemon does not see a crash.
+pub const ASLEEP: &str = "asleep";
+
+/// A task of a service with `sleep`, in the table of its node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Sleeper {
+    #[n(0)]
+    pub service: String,
+    /// `None`: it must stay awake for now, because callers would not find it.
+    #[n(1)]
+    pub after_ms: Option<u64>,
+    /// The services that wake before it and stay awake with it, each with its own `sleep`.
+    #[n(2)]
+    pub needs: BTreeMap<String, u64>,
+    /// It has woken when it listens here: at its first declared port, else at its lowest one.
+    #[n(3)]
+    pub port: Option<u16>,
+    #[n(4)]
+    pub is_container: bool,
+}
+
+/// From `discod links` to the daemon. It holds until the next one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Demand {
+    #[n(0)]
+    pub number: u64,
+    #[n(1)]
+    pub idle: BTreeSet<TaskNumber>,
+    #[n(2)]
+    pub called: BTreeSet<TaskNumber>,
+}
+
+/// From the daemon to `discod links`: how this node's tasks with `sleep` stand.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Supply {
+    /// The number of the newest [`Demand`] that the daemon has acted on.
+    #[n(0)]
+    pub follows: u64,
+    #[n(1)]
+    pub tasks: BTreeMap<TaskNumber, Wakefulness>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Wakefulness {
+    /// Also while it is being stopped for sleep.
+    #[n(0)]
+    Asleep,
+    #[n(1)]
+    Waking,
+    /// The fields are those of [`TaskSeen`]. The tables lag behind them, and stand still without a leader.
+    #[n(2)]
+    Awake {
+        #[n(0)]
+        ports: BTreeMap<u16, u16>,
+        #[n(1)]
+        listening: Option<Vec<u16>>,
+    },
+    /// No call can start it.
+    #[n(3)]
+    Down,
+}
+
+impl TaskSeen {
+    pub fn is_asleep(&self, spec: &ServiceSpec) -> bool {
+        spec.sleep_ms.is_some() && self.state == TaskState::Running && self.pid == 0
+    }
+}
+
+impl ServiceSpec {
+    /// # Errors
+    /// Why the service cannot sleep, as a message for the user.
+    pub fn check_sleep(&self) -> Result<(), &'static str> {
+        Err(match self.sleep_ms {
+            None => return Ok(()),
+            Some(..1_000) => "`sleep` must be at least \"1s\"; leave it out to keep the service awake",
+            _ if self.schedule.is_some() => "a service with a `schedule` ends by itself: remove `sleep`",
+            _ if self.is_external() => "an `external` service has no task that could sleep: remove `sleep`",
+            _ if self.ports.iter().any(|port| port.udp) => "UDP cannot wake a service: remove `sleep`, or the UDP port",
+            _ if self.has_public_port() => {
+                "a public port cannot wake a service: remove `sleep`, or give the service a name with `public` in place of that port"
+            }
+            _ if self.container.is_some() && !self.has_address() => {
+                "only a container with a network of its own can be woken: remove `sleep` or `network`"
+            }
+            _ if self.container.is_none() && self.ports.is_empty() => "`sleep` needs `ports`, because a connection wakes the service",
+            _ => return Ok(()),
+        })
+    }
+}

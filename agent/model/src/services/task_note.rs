@@ -1,0 +1,59 @@
+//! Why a task does not run or is not healthy, or what has gone wrong while it runs.
+//!
+//! The replicated state has a note for each such task, so a note holds only numbers. Its sentence travels beside it (`TaskSeen::error`),
+//! because earlier releases read only that. The task's node makes the sentence, so all members store the same one, whatever their build.
+
+use crate::base::{codes::coded, exit::Exit};
+use alloc::{format, string::String};
+use minicbor::{Decode, Encode};
+
+coded! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+    pub enum TaskNote {
+        #[n(0)] Exited = "exited" { #[n(0)] exit_code: i32 },
+        #[n(1)] Killed = "killed" { #[n(0)] signal: i32 },
+        /// The exit status is unknown.
+        #[n(2)] Ended = "ended",
+        /// The kernel or the runner has ended the task, for example because it used too much memory.
+        #[n(3)] Failed = "failed",
+        #[n(4)] NotStarted = "not_started",
+        #[n(5)] SecretUnusable = "secret_unusable",
+        #[n(6)] ImageNotFetched = "image_not_fetched",
+        #[n(7)] NextImageNotFetched = "next_image_not_fetched" { #[n(0)] version: u64 },
+        #[n(8)] LeaseLapsed = "lease_lapsed",
+        #[n(9)] OutputLost = "output_lost" { #[n(0)] lines: u64, #[n(1)] bytes: u64 },
+        #[n(10)] NotHealthyYet = "not_healthy_yet",
+        /// The task was ended because of its health check.
+        #[n(11)] Unhealthy = "unhealthy",
+        #[n(12)] RestartedUnhealthy = "restarted_unhealthy",
+    }
+}
+
+impl TaskNote {
+    pub fn of_exit(exit: Exit) -> TaskNote {
+        match exit {
+            Exit::Code(exit_code) => TaskNote::Exited { exit_code },
+            Exit::Signal(signal) => TaskNote::Killed { signal },
+            Exit::Unknown => TaskNote::Ended,
+        }
+    }
+
+    /// The note for people. `why`: what the runner, the registry or the health check has said.
+    pub fn sentence(self, why: &str) -> String {
+        use TaskNote::*;
+        match self {
+            Exited { exit_code } => format!("exit code {exit_code}"),
+            Killed { signal } => format!("ended by signal {signal}"),
+            Ended => "ended, exit code unknown".into(),
+            Failed | NotStarted | SecretUnusable | ImageNotFetched | Unhealthy => why.into(),
+            NextImageNotFetched { .. } => format!("cannot fetch the next image: {why}"),
+            LeaseLapsed => "stopped because of `on_loss`: its node has not reached the leader in time".into(),
+            OutputLost { lines, bytes } => {
+                let kib = bytes.div_ceil(1024);
+                format!("at least {lines} lines ({kib} KiB) are missing from its log, because writing to the disk failed")
+            }
+            NotHealthyYet => format!("not healthy yet: {why}"),
+            RestartedUnhealthy => format!("restarted: {why}"),
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! What a node reports about one of its tasks.
+
+use super::task_note::TaskNote;
+use crate::{
+    base::{exit::Exit, ids::TaskNumber},
+    network::table::Attachment,
+};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// What the task's node last reported about the task.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TaskSeen {
+    #[n(0)]
+    pub number: TaskNumber,
+    #[n(1)]
+    pub state: TaskState,
+    #[n(2)]
+    pub exit: Option<Exit>,
+    /// Why the task does not run, as a message for the user.
+    #[n(3)]
+    pub error: String,
+    /// Maps each declared port to the port on the node.
+    #[n(4)]
+    pub ports: BTreeMap<u16, u16>,
+    #[n(5)]
+    pub restarts: u32,
+    #[n(6)]
+    pub pid: u32,
+    /// The progress in percent while the node downloads the task's image, or the image of the service's next version.
+    #[n(7)]
+    pub fetched: Option<u8>,
+    /// Set to a later version of the service once the node has downloaded that version's image. An update to that version may now stop the
+    /// task.
+    #[n(8)]
+    pub ready_for: Option<u64>,
+    /// The TCP ports on which the task listens in its own network. `None`: it has no such network, or its node has not checked yet.
+    #[n(9)]
+    pub listening: Option<Vec<u16>>,
+    /// The error of a failed health check: why the task does not count as running yet, or why it was last restarted.
+    #[n(10)]
+    pub unhealthy: Option<String>,
+    #[n(11)]
+    pub held_files: Option<Vec<HeldFiles>>,
+    /// The code of `error`, or of `unhealthy` if there is no error (kind 8). `None` beside a text: an earlier release has reported it.
+    #[n(12)]
+    pub note: Option<TaskNote>,
+    /// How the container was connected at its last start (kind 8).
+    #[n(13)]
+    pub attachment: Option<Attachment>,
+}
+
+/// Changes of a file or folder beside cluster.js that the node has not brought into its volume, because they would replace or delete what
+/// a service has written there.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct HeldFiles {
+    /// As written in cluster.js.
+    #[n(0)]
+    pub path: String,
+    /// How many files would be lost.
+    #[n(1)]
+    pub count: u64,
+    /// The first of these files, with paths like `path`.
+    #[n(2)]
+    pub names: Vec<String>,
+}
+
+impl HeldFiles {
+    /// A report names at most this many files.
+    pub const NAMES_MAX: usize = 8;
+
+    /// The files, like `./conf/a, ./conf/b and 3 more`.
+    pub fn list(&self) -> String {
+        match self.count.saturating_sub(self.names.len() as u64) {
+            0 => self.names.join(", "),
+            more => format!("{} and {more} more", self.names.join(", ")),
+        }
+    }
+}
+
+impl TaskSeen {
+    /// Whether this report uses any of the fields that kind 7 added.
+    pub(crate) fn has_new_fields(&self) -> bool {
+        self.fetched.is_some() || self.ready_for.is_some() || self.listening.is_some() || self.unhealthy.is_some()
+    }
+
+    /// The initial value for a task whose node has not reported it yet.
+    pub fn pending(number: TaskNumber) -> TaskSeen {
+        let (error, ports) = (String::new(), BTreeMap::new());
+        TaskSeen {
+            number,
+            state: TaskState::Pending,
+            exit: None,
+            error,
+            ports,
+            restarts: 0,
+            pid: 0,
+            fetched: None,
+            ready_for: None,
+            listening: None,
+            unhealthy: None,
+            held_files: None,
+            note: None,
+            attachment: None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum TaskState {
+    /// Placed; its node has not reported it yet.
+    #[n(0)]
+    Pending,
+    /// The task is not healthy yet, or it waits for its next restart. Without a health check, it is healthy once it has run for `grace`.
+    #[n(1)]
+    Starting,
+    #[n(2)]
+    Running,
+    /// The task was asked to end, perhaps because it is unhealthy.
+    #[n(3)]
+    Stopping,
+    /// The task ended as intended: it was asked to stop, or it exited with code 0 and no restart is wanted.
+    #[n(4)]
+    Exited,
+    /// The task ended and will not be restarted, or it could not be started.
+    #[n(5)]
+    Failed,
+    /// Its processes are paused, because too few nodes are alive.
+    #[n(6)]
+    Paused,
+    /// The task does not run, because too few nodes are alive.
+    #[n(7)]
+    Held,
+}
+
+impl TaskState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            TaskState::Pending => "pending",
+            TaskState::Starting => "starting",
+            TaskState::Running => "running",
+            TaskState::Stopping => "stopping",
+            TaskState::Exited => "exited",
+            TaskState::Failed => "failed",
+            TaskState::Paused => "paused",
+            TaskState::Held => "held",
+        }
+    }
+
+    pub fn ended(self) -> bool {
+        matches!(self, TaskState::Exited | TaskState::Failed)
+    }
+}

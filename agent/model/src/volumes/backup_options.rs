@@ -1,0 +1,284 @@
+//! The options in cluster.js for a project's volumes and their copies. By default, each volume is copied to another node every night.
+
+use super::disk::DISK_GIB_MAX;
+use crate::{
+    base::{
+        ids::ClusterId,
+        limits::{
+            COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN,
+            RESTORE_AFTER_MS_MIN, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN,
+        },
+        units::{duration, size},
+    },
+    projects::secret::{SecretValue, is_secret_name},
+    services::container::Image,
+};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// The file name of the cluster's own backup, within the cluster's folder in the bucket.
+pub const FILE: &str = "cluster.age";
+pub const DAY_MS: u64 = 24 * 3_600_000;
+/// How long a bucket that `disco` has made keeps what was deleted or replaced.
+pub const OLD_VERSIONS_DAYS: u32 = 30;
+/// The texts in a `Bucket` must be short, because the record of each repository in the bucket repeats them.
+const BUCKET_TEXT_BYTES_MAX: usize = 128;
+
+/// The options of `cluster.backups()` and `cluster.volume()`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Backups {
+    /// How each volume is copied, by the volume's name.
+    #[n(0)]
+    pub volumes: BTreeMap<String, Backup>,
+    /// Where the copies go; `None`: to another node.
+    #[n(1)]
+    pub bucket: Option<Bucket>,
+    /// The maximum transfer rate of one copy, in bytes per second; `None`: `limits::COPY_RATE`.
+    #[n(2)]
+    pub rate: Option<u64>,
+    /// The minimum time for which copies are kept; `None`: `limits::COPIES_KEPT_MS`.
+    #[n(7)]
+    pub keep_ms: Option<u64>,
+    /// The size limit of each volume in bytes, by the volume's name.
+    #[n(11)]
+    #[cbor(default)]
+    pub sizes: BTreeMap<String, u64>,
+    /// The volumes that get a disk of their own, by their names, each with the disk's size in GiB.
+    #[n(12)]
+    #[cbor(default)]
+    pub disks: BTreeMap<String, u32>,
+}
+
+/// How one volume is copied.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Backup {
+    /// The time between two copies. `None`: the volume is copied only when a user asks.
+    #[n(0)]
+    pub every_ms: Option<u64>,
+    /// A command that runs in the volume's service before each copy; empty: none.
+    #[n(1)]
+    pub before: Vec<String>,
+    /// How long a copy may pause the services; 0: the services are not paused.
+    #[n(2)]
+    pub pause_ms: u64,
+    /// Patterns of files that copies leave out.
+    #[n(3)]
+    pub skip: Vec<String>,
+    /// If the volume's node is silent for this long, the volume is restored from its newest copy. `None`: only a user can start a restore.
+    #[n(8)]
+    pub restore_after_ms: Option<u64>,
+}
+
+/// The default options, used for volumes that have no options in cluster.js.
+pub static NIGHTLY: Backup =
+    Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
+
+/// The default for a folder of a node. It may be a whole disk, or be copied by other means.
+static ON_REQUEST: Backup =
+    Backup { every_ms: None, before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
+
+impl Backup {
+    /// The options of a volume or a node's folder that cluster.js does not name.
+    pub fn usual(volume: &str) -> &'static Backup {
+        if volume.starts_with('/') { &ON_REQUEST } else { &NIGHTLY }
+    }
+}
+
+/// A folder in S3, or in an S3-compatible store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Bucket {
+    /// `BUCKET` or `BUCKET/FOLDER`.
+    #[n(0)]
+    pub path: String,
+    /// Like `https://s3.example.com`.
+    #[n(1)]
+    pub endpoint: String,
+    #[n(2)]
+    pub region: String,
+    /// The name of the project secret that holds `ACCESS_KEY_ID:SECRET_ACCESS_KEY`. Empty: see [`Bucket::uses_role`].
+    #[n(3)]
+    pub key: String,
+}
+
+/// The cluster's own backup, which a driver still has to encrypt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlainBackup {
+    /// The value of the secret `secret::BACKUP_KEY`.
+    pub key: SecretValue,
+    /// An encoded `ClusterBackup`.
+    pub content: SecretValue,
+    /// The images that go beside it in a bucket (`stored_images`), their passphrase, and how long those stay that are no longer named here.
+    pub images: Vec<Image>,
+    pub images_passphrase: SecretValue,
+    pub kept_ms: u64,
+    pub at_ms: u64,
+}
+
+impl Backups {
+    pub fn of(&self, volume: &str) -> &Backup {
+        self.declared(volume).unwrap_or(Backup::usual(volume))
+    }
+
+    /// A folder is declared without a `/` at its end, but may be mounted with one.
+    pub fn declared(&self, volume: &str) -> Option<&Backup> {
+        self.volumes.get(volume.trim_end_matches('/'))
+    }
+
+    /// Whether a volume has options that kind 7 would refuse or ignore.
+    pub(crate) fn has_volumes_of_kind_8(&self) -> bool {
+        let is_often = |backup: &Backup| backup.every_ms.is_some_and(|every| every < crate::base::limits::COPY_OFTEN_MS);
+        self.volumes.iter().any(|(name, backup)| name.starts_with('/') || is_often(backup))
+    }
+
+    /// The bucket, if it is that of `to: "s3"`.
+    pub fn own_bucket(&self) -> Option<&Bucket> {
+        self.bucket.as_ref().filter(|bucket| bucket.uses_role())
+    }
+
+    pub fn kept_ms(&self) -> u64 {
+        self.keep_ms.unwrap_or(COPIES_KEPT_MS)
+    }
+
+    /// # Errors
+    /// A sentence that names the option whose value is not allowed.
+    pub fn check(&self, volumes_max: usize) -> Result<(), BackupsError> {
+        if self.volumes.len().max(self.sizes.len()).max(self.disks.len()) > volumes_max {
+            return Err(BackupsError::TooManyVolumes(volumes_max));
+        }
+        if self.sizes.values().any(|bytes| !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(bytes)) {
+            return Err(BackupsError::Size);
+        }
+        for (name, gib) in &self.disks {
+            if !(1..=DISK_GIB_MAX).contains(gib) {
+                return Err(BackupsError::DiskSize(name.clone()));
+            }
+            if self.sizes.contains_key(name) {
+                return Err(BackupsError::DiskWithSize(name.clone()));
+            }
+            if self.of(name).restore_after_ms.is_some() {
+                return Err(BackupsError::DiskWithOnLoss(name.clone()));
+            }
+        }
+        if self.rate.is_some_and(|rate| rate < COPY_RATE_MIN) {
+            return Err(BackupsError::Rate);
+        }
+        if !(COPIES_KEPT_MS_MIN..=COPIES_KEPT_MS_MAX).contains(&self.kept_ms()) {
+            return Err(BackupsError::Keep);
+        }
+        for backup in self.volumes.values() {
+            if backup.restore_after_ms.is_some_and(|after| after < RESTORE_AFTER_MS_MIN) {
+                return Err(BackupsError::RestoreAfter);
+            }
+            if backup.every_ms.is_some_and(|every| every < COPY_EVERY_MS_MIN) {
+                return Err(BackupsError::Every);
+            }
+            if backup.pause_ms > COPY_PAUSE_MS_MAX {
+                return Err(BackupsError::Pause);
+            }
+        }
+        self.bucket.as_ref().map_or(Ok(()), Bucket::check)
+    }
+}
+
+impl Bucket {
+    /// Whether the nodes use their role at AWS in place of a key. A script cannot choose the endpoint of such a bucket.
+    pub fn uses_role(&self) -> bool {
+        self.key.is_empty()
+    }
+
+    /// The folder of one cluster in this bucket. Several clusters may share a bucket.
+    pub fn folder_of(&self, cluster: ClusterId) -> Bucket {
+        Bucket { path: format!("{}/{cluster}", self.path), ..self.clone() }
+    }
+
+    /// Allows only characters that need no escaping in a URL.
+    fn check(&self) -> Result<(), BackupsError> {
+        let is_plain = |text: &str, signs: &str| {
+            (1..=BUCKET_TEXT_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+        };
+        if !is_plain(&self.path, "-_./") || self.path.split('/').any(|part| ["", ".", ".."].contains(&part)) {
+            return Err(BackupsError::BucketPath);
+        }
+        if !is_plain(&self.region, "-_") {
+            return Err(BackupsError::BucketRegion);
+        }
+        let host = self.endpoint.strip_prefix("https://").or_else(|| self.endpoint.strip_prefix("http://"));
+        if !host.is_some_and(|host| is_plain(host, "-_.:[]")) {
+            return Err(BackupsError::BucketEndpoint);
+        }
+        if self.uses_role() || is_secret_name(&self.key) { Ok(()) } else { Err(BackupsError::BucketKey) }
+    }
+}
+
+impl fmt::Display for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.every_ms {
+            None => f.write_str("copies only by `disco volume backup`")?,
+            Some(DAY_MS) => f.write_str("a copy every night")?,
+            Some(every) => write!(f, "a copy every {}", duration(every))?,
+        }
+        match self.pause_ms {
+            COPY_PAUSE_MS => {}
+            0 => f.write_str(", no pause")?,
+            pause => write!(f, ", a pause of at most {}", duration(pause))?,
+        }
+        if let Some(after) = self.restore_after_ms {
+            write!(f, ", restored if its node is lost for {}", duration(after))?;
+        }
+        if !self.before.is_empty() {
+            write!(f, ", after `{}`", self.before.join(" "))?;
+        }
+        if self.skip.is_empty() { Ok(()) } else { write!(f, ", without {}", self.skip.join(" ")) }
+    }
+}
+
+/// What is wrong with the options of volumes and their copies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupsError {
+    TooManyVolumes(usize),
+    Size,
+    DiskSize(String),
+    DiskWithSize(String),
+    DiskWithOnLoss(String),
+    Rate,
+    Keep,
+    RestoreAfter,
+    Every,
+    Pause,
+    BucketPath,
+    BucketRegion,
+    BucketEndpoint,
+    BucketKey,
+}
+
+impl fmt::Display for BackupsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TooManyVolumes(max) => write!(f, "the script names more than {max} volumes"),
+            Self::Size => write!(f, "`size` must be between {} and {}", size(VOLUME_BYTES_MIN), size(VOLUME_BYTES_MAX)),
+            Self::DiskSize(name) => write!(f, "volume `{name}`: `disk` must be from \"1GiB\" to \"{DISK_GIB_MAX}GiB\""),
+            Self::DiskWithSize(name) => write!(f, "volume `{name}`: `disk` is a limit already, so leave out `size`"),
+            Self::DiskWithOnLoss(name) => write!(f, "volume `{name}`: a `disk` outlives its node, so leave out `on_loss`"),
+            Self::Rate => write!(f, "`rate` must be at least {}", size(COPY_RATE_MIN)),
+            Self::Keep => write!(f, "`keep` must be from \"{}d\" to \"{}d\"", COPIES_KEPT_MS_MIN / DAY_MS, COPIES_KEPT_MS_MAX / DAY_MS),
+            Self::RestoreAfter => write!(f, "`on_loss.restore` must be at least {}", duration(RESTORE_AFTER_MS_MIN)),
+            Self::Every => write!(f, "`backup.every` must be at least {}", duration(COPY_EVERY_MS_MIN)),
+            Self::Pause => write!(f, "`backup.pause` must be at most {}", duration(COPY_PAUSE_MS_MAX)),
+            Self::BucketPath => {
+                write!(f, "`to` must be like \"s3://bucket/folder\", with at most {BUCKET_TEXT_BYTES_MAX} letters, digits and -_./")
+            }
+            Self::BucketRegion => f.write_str("`region` must be like \"eu-central-1\""),
+            Self::BucketEndpoint => f.write_str("`endpoint` must be like \"https://s3.example.com\", without a path"),
+            Self::BucketKey => f.write_str("`key` must be a secret, like secret(\"s3\")"),
+        }
+    }
+}
+
+impl core::error::Error for BackupsError {}
+
+impl From<BackupsError> for String {
+    fn from(error: BackupsError) -> String {
+        format!("{error}")
+    }
+}

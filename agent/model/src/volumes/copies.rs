@@ -1,0 +1,421 @@
+//! Copies of volumes. On a node or in a bucket, the copies of one volume are stored in a folder that is a `restic` repository.
+
+use super::backup_options::{Backup, Bucket};
+pub use super::copy_record::{CopyFacts, CopyRecord, EarlierCopy, restore_command};
+use crate::{
+    base::ids::{ClusterId, NodeId},
+    projects::secret::SecretValue,
+};
+use alloc::{boxed::Box, format, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The name that `restic` accepts instead of a snapshot's id. It means the newest snapshot in the repository.
+pub const LATEST: &str = "latest";
+
+/// A repository in the replicated state.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Repository {
+    /// The number of the volume.
+    #[n(0)]
+    pub volume: u64,
+    #[n(1)]
+    pub keeper: Keeper,
+    /// The full name that the volume had at its first copy. The password is derived from it, so it is the same for all its repositories.
+    /// See [`Repository::volume_name`].
+    #[n(10)]
+    pub name: String,
+    /// How many copies of the volume have failed since the last good one.
+    #[n(11)]
+    pub failures: u32,
+    /// True if the last copy failed because the keeper has too little free space.
+    #[n(12)]
+    pub is_full: bool,
+    /// The volumes of linked services are copied as a group, one after the other. This holds the number of the group's first volume, and
+    /// this volume's position in the group.
+    #[n(13)]
+    pub turn: (u64, u32),
+    /// The newest copy; `None`: the first one is not ready yet.
+    #[n(2)]
+    pub newest: Option<CopyRecord>,
+    /// A user or the plan has asked for a copy, and that copy is not ready yet.
+    #[n(3)]
+    pub is_due: bool,
+    /// Why the last operation on this repository failed; empty if it did not fail.
+    #[n(4)]
+    pub problem: String,
+    /// When an operation on this repository was last requested, completed or failed.
+    #[n(5)]
+    pub changed_ms: u64,
+    /// True if the pending copy was requested by the plan rather than by a user. If such a copy is the first in this repository, it is made
+    /// only if it stays within size limits.
+    #[n(7)]
+    pub is_planned: bool,
+    /// The time of the newest copy that was read back to verify it.
+    #[n(8)]
+    pub proved_ms: Option<u64>,
+    /// When the first copy was asked for.
+    #[n(9)]
+    pub made_ms: u64,
+    /// The repository is no longer needed, and its node will delete it.
+    #[n(6)]
+    pub is_over: bool,
+    /// Set if the repository came with a restored backup: the id of the cluster that created the repository. That cluster may still be
+    /// running, so this cluster only reads the repository, and never deletes its files.
+    #[n(14)]
+    pub origin: Option<ClusterId>,
+    /// The copies before the newest one, oldest first. If there are too many, not all of them are listed.
+    #[n(18)]
+    #[cbor(default)]
+    pub earlier: Vec<EarlierCopy>,
+    /// When a file of the repository was first found missing or changed (kind 8). Such a repository gets no more copies, because they would
+    /// refer to the damaged data instead of storing it again.
+    #[n(19)]
+    pub damaged_ms: Option<u64>,
+    /// The volume's name, if it is not `name`: after a rename, and for a folder of a node (kind 8, as are the next fields).
+    #[n(20)]
+    pub owner: Option<String>,
+    /// Set if the volume has got other data since the newest copy: the number of the volume that was copied.
+    #[n(21)]
+    pub former: Option<u64>,
+    /// The last copy before the volume lost most of its data. It stays, with all older ones, until the data is back or a person accepts.
+    #[n(22)]
+    pub held: Option<CopyRecord>,
+    /// The shares of the packs have been read back without a gap, up to the share of this time.
+    #[n(23)]
+    pub read_until_ms: Option<u64>,
+    /// `Some(true)`: a volume with copies of its own was renamed to this name. This repository gets none of its copies, and does not
+    /// follow it to its next name.
+    #[n(24)]
+    pub is_displaced: Option<bool>,
+    /// Set while the repository has data that no copy needs any more (kind 9, as is the next field).
+    #[n(25)]
+    pub pruning: Option<Pruning>,
+    /// For how long leaders have seen that no volume has its name. See `VolumeChange::Waited`.
+    #[n(26)]
+    pub waited_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Pruning {
+    /// Counts the requests, so that the answer to one does not settle a later one.
+    #[n(0)]
+    pub round: u64,
+    /// The newest copy that was taken off the list. The older ones that are not listed go with it.
+    #[n(1)]
+    pub up_to: Option<EarlierCopy>,
+}
+
+/// An order to delete copies from a repository, and the data that only they need.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PruneOrder {
+    pub repository: u64,
+    pub round: u64,
+    pub keeper: Access,
+    pub secret: SecretValue,
+    pub retention: Retention,
+}
+
+/// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`. Each is an id, or its first digits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Retention {
+    #[n(0)]
+    pub up_to: Option<String>,
+    #[n(1)]
+    pub held: Option<String>,
+    #[n(2)]
+    pub kept: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PruneError {
+    /// A message for the user.
+    #[n(0)]
+    pub why: String,
+    /// A file of the repository is missing or was changed.
+    #[n(1)]
+    pub is_damage: bool,
+}
+
+/// Where the files of a repository are stored.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Keeper {
+    #[n(0)]
+    Node(#[n(0)] NodeId),
+    #[n(1)]
+    Bucket(#[n(0)] Box<Bucket>),
+}
+
+impl Repository {
+    pub fn new(volume: u64, name: &str, keeper: Keeper, made_ms: u64) -> Repository {
+        Repository {
+            volume,
+            keeper,
+            name: name.into(),
+            failures: 0,
+            is_full: false,
+            turn: (volume, 0),
+            newest: None,
+            is_due: false,
+            problem: String::new(),
+            changed_ms: made_ms,
+            is_planned: false,
+            proved_ms: None,
+            made_ms,
+            is_over: false,
+            origin: None,
+            earlier: Vec::new(),
+            damaged_ms: None,
+            owner: None,
+            former: None,
+            held: None,
+            read_until_ms: None,
+            is_displaced: None,
+            pruning: None,
+            waited_ms: None,
+        }
+    }
+
+    /// The full name to which these copies belong.
+    pub fn volume_name(&self) -> &str {
+        self.owner.as_ref().unwrap_or(&self.name)
+    }
+
+    /// The newest copy, unless the volume has got other data since.
+    pub fn current(&self) -> Option<&CopyRecord> {
+        self.newest.as_ref().filter(|_| self.former.is_none())
+    }
+
+    /// The listed copies, the oldest first.
+    pub fn listed(&self) -> impl Iterator<Item = EarlierCopy> {
+        self.earlier.iter().copied().chain(self.newest.as_ref().and_then(EarlierCopy::of))
+    }
+
+    /// The node that has the repository; `None`: it is in a bucket.
+    pub fn node(&self) -> Option<NodeId> {
+        match self.keeper {
+            Keeper::Node(node) => Some(node),
+            Keeper::Bucket(_) => None,
+        }
+    }
+
+    /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it is on a node.
+    pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
+        let Keeper::Bucket(bucket) = &self.keeper else { return None };
+        let folder = bucket.folder_of(self.origin.unwrap_or(cluster));
+        Some(Bucket { path: format!("{}/{}.{number}", folder.path, self.name), ..folder })
+    }
+
+    /// Returns the snapshot id of the copy that was made at `at_ms`, or by default of the newest copy. The id may be shortened.
+    pub fn snapshot(&self, at_ms: Option<u64>) -> Option<String> {
+        let newest = self.newest.as_ref().filter(|copy| at_ms.is_none_or(|at_ms| copy.at_ms == at_ms));
+        let earlier = self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
+        earlier.or_else(|| newest.map(|copy| copy.snapshot.clone()))
+    }
+
+    /// The time of the newest copy.
+    pub fn at_ms(&self) -> Option<u64> {
+        self.newest.as_ref().map(|copy| copy.at_ms)
+    }
+}
+
+/// The newest copy of a volume with `on_loss`, unpacked on the node that would take over.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Standby {
+    /// The number of the volume that it would become.
+    #[n(0)]
+    pub number: u64,
+    #[n(1)]
+    pub node: NodeId,
+    /// The volume's full name, which is part of the folder's name.
+    #[n(2)]
+    pub name: String,
+    /// What the node has unpacked. `None`: nothing yet.
+    #[n(3)]
+    pub snapshot: Option<String>,
+    /// How many attempts have failed in a row, also on earlier nodes.
+    #[n(4)]
+    pub failures: u32,
+    /// Why the last attempt on this node has failed, or empty.
+    #[n(5)]
+    pub problem: String,
+    #[n(6)]
+    pub changed_ms: u64,
+}
+
+/// Volumes on their way to another node. They move together because services use them together.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Move {
+    #[n(0)]
+    pub from: NodeId,
+    #[n(1)]
+    pub to: NodeId,
+    #[n(2)]
+    pub step: MoveStep,
+    /// In the order of their names.
+    #[n(3)]
+    pub parts: Vec<MovePart>,
+    /// How many of `parts` have completed the current step.
+    #[n(4)]
+    pub done: u32,
+    /// How many times this step has failed for the next part.
+    #[n(5)]
+    pub failures: u32,
+}
+
+impl Move {
+    pub fn next_part(&self) -> Option<&MovePart> {
+        self.parts.get(self.done as usize)
+    }
+
+    pub fn has(&self, volume: &str) -> bool {
+        self.parts.iter().any(|part| part.name == volume)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum MoveStep {
+    /// Most of the data is copied while the services run.
+    #[n(0)]
+    Early,
+    /// The services are stopped, and then the rest is copied.
+    #[n(1)]
+    Last,
+    /// The new volumes are filled from the copies made in the step `Last`.
+    #[n(2)]
+    Fill,
+}
+
+/// One volume of a [`Move`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct MovePart {
+    /// Its full name.
+    #[n(0)]
+    pub name: String,
+    /// The volume's number before the move (`old`) and after it (`new`).
+    #[n(1)]
+    pub old: u64,
+    #[n(2)]
+    pub new: u64,
+    /// The number of a repository on the new node. It exists only for this move.
+    #[n(3)]
+    pub repository: u64,
+    /// The newest copy in the repository.
+    #[n(4)]
+    pub snapshot: String,
+}
+
+/// How the leader reaches the files of a repository.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// A node and its address.
+    Node((NodeId, String)),
+    Bucket(BucketAccess),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BucketAccess {
+    /// See [`Repository::folder`].
+    pub folder: Bucket,
+    /// The value of the secret [`Bucket::key`].
+    pub key: SecretValue,
+}
+
+/// The copy that fills a new volume.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CopySource {
+    /// The repository's number.
+    #[n(0)]
+    pub repository: u64,
+    #[n(1)]
+    pub snapshot: String,
+    /// The number of the volume that the new volume replaces. 0: none.
+    #[n(2)]
+    pub replaces: u64,
+    /// If `on_loss` began the restore: the numbers of all new volumes in that restore. These volumes get their names at the same time.
+    /// Empty if a user began the restore.
+    #[n(7)]
+    #[cbor(default)]
+    pub together: Vec<u64>,
+    /// True once the volume has received all its data. It then waits for the other volumes in `together`.
+    #[n(8)]
+    #[cbor(default)]
+    pub is_filled: bool,
+    /// Set while an older copy may take the place of a damaged one: the repository with which the restore began (kind 8).
+    #[n(9)]
+    pub began_with: Option<u64>,
+}
+
+/// An order to copy data between a volume and a repository. The two may be on different nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CopyOrder {
+    pub repository: u64,
+    pub keeper: Access,
+    /// The repository's password is derived from this.
+    pub secret: SecretValue,
+    /// The volume's full name.
+    pub name: String,
+    pub volume: u64,
+    /// The id and address of the node that holds the volume.
+    pub holder: (NodeId, String),
+    /// The time stamp for the new copy, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// Fill the volume from this snapshot. `None`: copy the volume into the repository.
+    pub fill_from: Option<String>,
+    /// True if this copy was requested by the plan rather than by a user.
+    pub is_planned: bool,
+    /// Verify the finished copy by reading it back.
+    pub is_to_prove: bool,
+    /// Also read back the packs whose ids begin with these 16 bits: the first value, and how many follow each other. The range wraps.
+    pub share: Option<(u16, u32)>,
+    /// The repository's newest snapshot, on which the copy builds.
+    pub parent: Option<String>,
+    /// With `fill_from`: leave the volume unfinished, so that a later order can bring it to another snapshot.
+    pub is_standby: bool,
+    /// The log may record damage, so the node may answer with [`CopyOutcome::Damaged`].
+    pub reports_damage: bool,
+    /// If the snapshot is damaged, fill the volume with the files that are readable.
+    pub may_lack_files: bool,
+    /// The volume has no copy yet in any repository.
+    pub is_first: bool,
+    /// The volume's size limit in bytes.
+    pub size: Option<u64>,
+    pub how: Backup,
+    /// The task in which `how.before` runs; `None`: there is no such command, or no task runs.
+    pub task: Option<String>,
+    /// Bytes per second; `None`: no limit.
+    pub rate: Option<u64>,
+    /// If the work belongs to a move: [`MovePart::new`], and the step.
+    pub step: Option<(u64, MoveStep)>,
+}
+
+/// How the work of a [`CopyOrder`] has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum CopyOutcome {
+    #[n(0)]
+    Copied(#[n(0)] CopyRecord),
+    #[n(1)]
+    Filled,
+    /// The reason, as text for the user.
+    #[n(2)]
+    Failed(#[n(0)] String),
+    /// Another process is working on the volume, for example on behalf of an earlier leader. The leader tries again.
+    #[n(3)]
+    Busy,
+    /// Like `Failed`, but the reason is that the keeper has too little free space.
+    #[n(4)]
+    Full(#[n(0)] String),
+    /// A file of the repository is missing or was changed.
+    #[n(5)]
+    Damaged {
+        /// A message for the user.
+        #[n(0)]
+        why: String,
+        /// The new volume has all files that are readable: see [`CopyOrder::may_lack_files`].
+        #[n(1)]
+        is_filled: bool,
+    },
+    /// The unfinished volume has the snapshot: see [`CopyOrder::is_standby`].
+    #[n(6)]
+    Ready,
+}

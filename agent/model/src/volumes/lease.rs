@@ -1,0 +1,38 @@
+//! Leases for the volume option `on_loss`. A lease is a time-limited permission from the leader to run a task. If the cluster may restore a
+//! task's volumes on another node, the task runs only while its node has a lease.
+//!
+//! The node measures the lease from the moment at which it sent its request. The leader measures it from a later moment: the last time it
+//! heard from the node. The lease therefore expires on the node before it expires on the leader. Both use their own monotonic clocks, which
+//! must run at about the same speed but need not show the same time. `docs/decisions/0015` has the reasons.
+
+use crate::services::service::ServiceSpec;
+
+/// The code for a lapsed lease in the runner's records and messages. It looks like a sentence because f15b0fb3 shows it as one, and that
+/// release reads and writes it during an upgrade. So it never changes. People see the sentence of `TaskNote::LeaseLapsed`.
+pub const LAPSED: &str = "stopped because of `on_loss`: its node has not reached the leader in time";
+
+/// The length of a task's lease in milliseconds. After this time, the cluster may restore the task's volumes on another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lease(pub u64);
+
+impl Lease {
+    /// `None`: the task needs no lease.
+    pub fn of(spec: &ServiceSpec) -> Option<Lease> {
+        spec.container.as_ref()?.lease_ms.map(Lease)
+    }
+
+    /// The node asks for a new lease after this much time.
+    pub fn renewed_after_ms(self) -> u64 {
+        self.0 / 10
+    }
+
+    /// The daemon sends the task its stop signal after this much time.
+    pub fn stopped_after_ms(self) -> u64 {
+        self.0 / 3 * 2
+    }
+
+    /// The runner kills the task after this much time. The rest of the lease is a margin for clock drift and for the kill itself.
+    pub fn killed_after_ms(self) -> u64 {
+        self.0 / 6 * 5
+    }
+}

@@ -1,0 +1,336 @@
+//! Files and folders beside cluster.js that are mounted into containers, like `volumes: ["./site:/usr/share/nginx/html:ro"]`.
+//!
+//! `disco` packs each of them into an image with one layer, and sends the images to the cluster like pushed images. The list of the packed
+//! files is stored as one of the project's modules (`LIST`), so it has the same version as the script. This ensures that `disco plan`, a
+//! new leader and a rollback all get exactly the files that belong to that version.
+
+use super::local_volumes::{LocalVolumes, Roots, below};
+use crate::{
+    base::{digest::Digest, limits::NAME_BYTES_MAX},
+    projects::project::Project,
+    services::{
+        container::{Agreement, ContainerSpec, FILES_SUFFIX, Image, Mount, MountSource, Packed, Part, contains, image_name},
+        image,
+        service::ServiceSpec,
+    },
+};
+use alloc::{
+    borrow::ToOwned,
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+    vec::Vec,
+};
+use core::fmt;
+
+/// The name of the module that holds the list. It cannot collide with a user's module, because the names of those modules never begin with
+/// a dot.
+pub const LIST: &str = ".files";
+
+/// Whether this is the name of an image that holds files uploaded with cluster.js.
+pub fn is_image_name(name: &str) -> bool {
+    image::owner(name).is_some() && name.ends_with(FILES_SUFFIX)
+}
+
+/// A file or folder that `disco` has to pack before it applies the modules.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WantedFiles {
+    pub path: String,
+    /// True if the path lies in a volume, so that it need not exist.
+    pub is_written: bool,
+    /// True if that volume exists already, so that the services can run without the content.
+    pub has_volume: bool,
+}
+
+/// What `disco` found at a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Found {
+    File(Packed),
+    /// `None`: the folder was not sent.
+    Folder(Option<Packed>),
+}
+
+/// What `disco` has packed, by path.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FileList {
+    pub found: BTreeMap<String, Found>,
+    /// See `LocalFiles::fingerprint`.
+    pub fingerprints: BTreeMap<String, Digest>,
+    /// See `Part::overwrite`.
+    pub overwrite: BTreeMap<String, Agreement>,
+    /// Where the nodes themselves have a path, because they run on the machine of the project folder. It is not packed then.
+    pub on_node: BTreeMap<String, String>,
+    /// The folders with keys below those of `on_node`. Containers find them empty.
+    pub hidden: BTreeSet<String>,
+}
+
+impl FileList {
+    /// Reads the list from a project's modules. Lines that this release does not understand are left out, so their paths count as missing.
+    pub fn of(modules: &BTreeMap<String, String>) -> FileList {
+        let mut list = FileList::default();
+        modules.get(LIST).into_iter().flat_map(|text| text.lines()).for_each(|line| _ = list.read(line));
+        list
+    }
+
+    fn read(&mut self, line: &str) -> Option<()> {
+        let mut words = line.splitn(4, ' ');
+        let (kind, image, layer, path) = (words.next()?, words.next()?, words.next()?, words.next()?.to_owned());
+        let packed = || Some(Packed { image: image.parse().ok()?, layer: layer.parse().ok()? });
+        match kind {
+            "file" => _ = self.found.insert(path, Found::File(packed()?)),
+            "folder" if image == "-" => _ = self.found.insert(path, Found::Folder(None)),
+            "folder" => _ = self.found.insert(path, Found::Folder(Some(packed()?))),
+            "on-node" => _ = path.split_once('\t').map(|(path, there)| self.on_node.insert(path.to_owned(), there.to_owned())),
+            "hidden" => _ = self.hidden.insert(path),
+            "fingerprint" => _ = self.fingerprints.insert(path, layer.parse().ok()?),
+            "overwrite" => _ = self.overwrite.insert(path, Agreement { id: image.parse().ok()?, newest_volume: layer.parse().ok()? }),
+            _ => {}
+        }
+        Some(())
+    }
+
+    /// The images that hold the packed content, named as they are in the cluster.
+    pub fn images(&self, project: &Project) -> Vec<Image> {
+        let image = |(path, found): (&String, &Found)| match found {
+            Found::File(packed) | Found::Folder(Some(packed)) => {
+                Some(Image { name: project.image_name(&image_name(path)), digest: Some(packed.image) })
+            }
+            Found::Folder(None) => None,
+        };
+        self.found.iter().filter_map(image).collect()
+    }
+
+    /// Returns the list as the text of the module `LIST`.
+    pub fn text(&self) -> String {
+        let line = |(path, found): (&String, &Found)| match found {
+            Found::File(Packed { image, layer }) => format!("file {image} {layer} {path}\n"),
+            Found::Folder(Some(Packed { image, layer })) => format!("folder {image} {layer} {path}\n"),
+            Found::Folder(None) => format!("folder - - {path}\n"),
+        };
+        let fingerprints = self.fingerprints.iter().map(|(path, digest)| format!("fingerprint - {digest} {path}\n"));
+        let overwrite =
+            self.overwrite.iter().map(|(path, Agreement { id, newest_volume })| format!("overwrite {id} {newest_volume} {path}\n"));
+        let on_node = self.on_node.iter().map(|(path, there)| format!("on-node - - {path}\t{there}\n"));
+        let hidden = self.hidden.iter().map(|path| format!("hidden - - {path}\n"));
+        self.found.iter().map(line).chain(fingerprints).chain(overwrite).chain(on_node).chain(hidden).collect()
+    }
+
+    /// Lets the container mount the paths of `on_node` themselves.
+    fn mount_on_node(&self, container: &mut ContainerSpec) {
+        for mount in &mut container.mounts {
+            let MountSource::Local(files) = &mount.source else { continue };
+            let Some(there) = self.on_node.get(&files.path) else { continue };
+            let hidden = self.hidden.iter().filter(|hidden| contains(there, hidden));
+            container.tmpfs.extend(hidden.map(|hidden| format!("{}/{}", mount.path, below(there, hidden))));
+            mount.source = MountSource::Node(there.clone());
+        }
+    }
+
+    /// Adds the packed content from this list to the mounts of one declaration's services, and gives volumes to those that are written
+    /// to. Mounts whose paths are not in the list stay as they are. `existing`: the project's volumes that stand for such paths. `None`:
+    /// the modules were applied with an earlier release, which knows neither shared nor edited folders. `roaming`: see
+    /// `image_volumes::add`.
+    ///
+    /// # Errors
+    /// A sentence that names the service and the mistake.
+    pub fn resolve<'a>(
+        &self,
+        services: impl IntoIterator<Item = (&'a String, &'a mut ServiceSpec)>,
+        existing: Option<&LocalVolumes>,
+        roaming: &BTreeSet<String>,
+    ) -> Result<(), FolderError> {
+        let mut services: Vec<_> = services.into_iter().collect();
+        services.iter_mut().flat_map(|(_, spec)| &mut spec.container).for_each(|container| self.mount_on_node(container));
+        let written = written(services.iter().map(|(_, spec)| &**spec));
+        let roots = existing.map(|existing| Roots::new(services.iter().map(|(_, spec)| &**spec), existing));
+        let mut names: BTreeMap<String, String> = BTreeMap::new();
+        for (service, spec) in &mut services {
+            let single = spec.has_one_task();
+            for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
+                if let MountSource::Local(files) = &mut mount.source {
+                    let (packed, is_file) = match self.found.get(&files.path) {
+                        Some(Found::File(packed)) => (Some(*packed), true),
+                        Some(Found::Folder(packed)) => (*packed, false),
+                        None => continue,
+                    };
+                    files.packed = packed;
+                    files.volume = (!is_file && written.contains(&files.path)).then(|| volume_name(&files.path));
+                    if let Some(roots) = &roots {
+                        files.fingerprint = self.fingerprints.get(&files.path).copied();
+                        let stays_a_copy = |part: &Part| is_file && part.root == files.path && roaming.contains(*service);
+                        if let Some(part) = roots.part_of(&files.path, is_file).filter(|part| single && !stays_a_copy(part)) {
+                            files.volume = Some(volume_name(&part.root));
+                            files.part = Some(Part { overwrite: self.overwrite.get(&files.path).copied(), ..part }.into());
+                        }
+                    }
+                }
+                let Some(volume) = mount.source.volume() else { continue };
+                let source = mount.part().map_or(mount.source.as_declared(), |part| &part.root);
+                if source != volume && !single {
+                    return Err(FolderError::SeveralWriters { service: (*service).clone(), source: source.to_owned() });
+                }
+                if let Some(other) = names.insert(volume.to_owned(), source.to_owned()).filter(|other| other != source) {
+                    return Err(FolderError::SameVolume {
+                        service: (*service).clone(),
+                        source: source.to_owned(),
+                        other,
+                        volume: volume.to_owned(),
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The paths beside cluster.js that a container may write to.
+pub fn written<'a>(services: impl Iterator<Item = &'a ServiceSpec>) -> BTreeSet<String> {
+    let mounts = services.filter_map(|spec| spec.container.as_ref()).flat_map(|container| &container.mounts);
+    let path = |mount: &Mount| match &mount.source {
+        MountSource::Local(files) if !mount.read_only => Some(files.path.clone()),
+        _ => None,
+    };
+    mounts.filter_map(path).collect()
+}
+
+/// `./data` becomes the volume `data`, and `./blog/data` the volume `blog_data`.
+pub fn volume_name(path: &str) -> String {
+    let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
+    let name: String = path.trim_start_matches("./").chars().map(plain).collect();
+    match name.len() {
+        0 => "folder".into(),
+        length => name[length.saturating_sub(NAME_BYTES_MAX)..].into(),
+    }
+}
+
+/// Why a folder of the project cannot become a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FolderError {
+    SeveralWriters { service: String, source: String },
+    SameVolume { service: String, source: String, other: String, volume: String },
+}
+
+impl fmt::Display for FolderError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SeveralWriters { service, source } => write!(
+                f,
+                "service `{service}`: `replicas` is at most 1 with the folder {source}, because a container writes to it: then it \
+                         is a volume, and only one task may write to a volume; if no service writes to it, add `:ro` in all of them"
+            ),
+            Self::SameVolume { service, source, other, volume } => {
+                write!(f, "service `{service}`: {source} and {other} would be the same volume `{volume}`; rename one of them")
+            }
+        }
+    }
+}
+
+impl core::error::Error for FolderError {}
+
+impl From<FolderError> for String {
+    fn from(error: FolderError) -> String {
+        format!("{error}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::{container::LocalFiles, service::Replicas};
+    use alloc::string::ToString;
+
+    const ONE: Packed = Packed { image: Digest::new([1; 32]), layer: Digest::new([2; 32]) };
+
+    fn list() -> FileList {
+        let found = [
+            ("./a b.conf", Found::File(ONE)),
+            ("./data", Found::Folder(Some(ONE))),
+            ("./empty", Found::Folder(None)),
+            ("./", Found::Folder(Some(ONE))),
+        ];
+        let (fingerprints, overwrite) =
+            ([("./data".into(), ONE.layer)].into(), [("./a b.conf".into(), Agreement { id: 1, newest_volume: 2 })].into());
+        let (on_node, hidden) = ([("./src".into(), "/home/a b/src".into())].into(), ["/home/a b/src/.disco".into()].into());
+        FileList { found: found.map(|(path, found)| (path.to_owned(), found)).into(), fingerprints, overwrite, on_node, hidden }
+    }
+
+    /// The services `a`, `b` and so on, each with one mount: `SOURCE` or `SOURCE:ro`.
+    fn services(mounts: &[&str], copies: u32) -> BTreeMap<String, ServiceSpec> {
+        let spec = |text: &&str| {
+            let name = text.trim_end_matches(":ro").to_owned();
+            let source = if name.starts_with('.') { MountSource::Local(LocalFiles::new(name)) } else { MountSource::Volume(name) };
+            let mut container = ContainerSpec::new(Image { name: "nginx".into(), digest: None });
+            container.mounts.push(Mount::new(source, "/x".into(), text.ends_with(":ro")));
+            ServiceSpec { container: Some(container.into()), replicas: Replicas::Count(copies), ..ServiceSpec::default() }
+        };
+        ('a'..).map(|name| name.to_string()).zip(mounts.iter().map(spec)).collect()
+    }
+
+    #[test]
+    fn the_list_is_read_as_it_was_written() {
+        let modules = BTreeMap::from([(LIST.to_owned(), list().text() + "newer words that are unknown\n")]);
+        assert_eq!(FileList::of(&modules), list());
+        assert_eq!(FileList::of(&BTreeMap::new()), FileList::default());
+    }
+
+    #[test]
+    fn a_folder_that_is_written_to_becomes_a_volume() {
+        let (file, volume) = (|| Some((Some(ONE), None)), |name: &str, packed| Some((packed, Some(name.to_owned()))));
+        for (mounts, expected) in [
+            (&["./a b.conf"][..], [file()].to_vec()),
+            (&["./a b.conf:ro", "./data:ro"], [file(), file()].to_vec()),
+            (&["./data:ro", "./data"], [volume("data", Some(ONE)), volume("data", Some(ONE))].to_vec()),
+            (&["./empty", "./"], [volume("empty", None), volume("folder", Some(ONE))].to_vec()),
+            (&["./unknown"], [Some((None, None))].to_vec()),
+            (&["data", "./data:ro"], [None, file()].to_vec()),
+        ] {
+            let mut services = services(mounts, 1);
+            list().resolve(&mut services, None, &BTreeSet::new()).expect("nothing is wrong");
+            let mounts = services.values().flat_map(|spec| &spec.container.as_ref().expect("each service has a container").mounts);
+            let got: Vec<_> = mounts
+                .map(|mount| match &mount.source {
+                    MountSource::Local(files) => Some((files.packed, files.volume.clone())),
+                    _ => None,
+                })
+                .collect();
+            assert_eq!(got, expected);
+        }
+        assert_eq!(volume_name("./blog/my data"), "blog_my_data");
+    }
+
+    #[test]
+    fn two_volumes_never_get_one_name_and_no_two_tasks_write_to_one_folder() {
+        for (mounts, copies, words) in [
+            (&["data", "./data"][..], 1, "service `b`: ./data and data would be the same volume `data`"),
+            (&["./data"], 2, "`replicas` is at most 1 with the folder ./data"),
+        ] {
+            for existing in [None, Some(&LocalVolumes::new())] {
+                let why = list().resolve(&mut services(mounts, copies), existing, &BTreeSet::new()).map_err(String::from).expect_err(words);
+                assert!(why.contains(words), "{why}");
+            }
+        }
+    }
+
+    #[test]
+    fn paths_that_overlap_are_parts_of_one_volume() {
+        let mut list = list();
+        list.found.extend([("./data/media".into(), Found::Folder(None)), ("./data/key".into(), Found::File(ONE))]);
+        list.found.insert("./data2".into(), Found::Folder(Some(ONE)));
+        for (mounts, existing, copies, expected) in [
+            ("./data ./data/media ./data/key:ro ./data2:ro", None, 1, "data/ data/media data/key -"),
+            ("./data:ro ./data/media ./data/key:ro", None, 1, "data/ data/media data/key"),
+            ("./data/media ./data/key", None, 1, "data_media/ data_key/key"),
+            ("./data/media", Some("./data"), 1, "data/media"),
+            ("./data:ro ./data/key:ro", Some("./data"), 1, "- -"),
+            ("./ ./data", None, 1, "folder/ folder/data"),
+            ("./data/key", None, 2, "-"),
+        ] {
+            let mut services = services(&mounts.split(' ').collect::<Vec<_>>(), copies);
+            let existing: LocalVolumes = existing.map(|path| (path.to_owned(), false)).into_iter().collect();
+            list.resolve(&mut services, Some(&existing), &BTreeSet::new()).expect("nothing is wrong");
+            let place = |mount: &Mount| Some(format!("{}/{}", mount.source.volume()?, mount.part()?.below));
+            let all = services.values().flat_map(|spec| &spec.container).flat_map(|container| &container.mounts);
+            assert_eq!(all.map(|mount| place(mount).unwrap_or("-".into())).collect::<Vec<_>>().join(" "), expected, "{mounts}");
+        }
+    }
+}

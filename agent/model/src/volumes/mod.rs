@@ -1,0 +1,16 @@
+//! Volumes: their data, disks, backups, restores and moves.
+
+pub mod backup_options;
+pub mod copies;
+pub mod copy_progress;
+pub(super) mod copy_record;
+pub mod disk;
+pub mod host_paths;
+pub mod image_volumes;
+pub mod lease;
+pub mod local_files;
+pub(super) mod local_part;
+pub mod local_volumes;
+pub mod nfs;
+pub mod update_copy;
+pub mod volume;

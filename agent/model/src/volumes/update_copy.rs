@@ -1,0 +1,86 @@
+//! The copies that are made before a new image starts on a volume. The new program may change the data so that the old one cannot read
+//! it, and going back to the old image does not undo that.
+
+use super::copy_record::{EarlierCopy, restore_command};
+use crate::base::units::utc;
+use alloc::{format, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The copy of one volume for the update of one service.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct UpdateCopy {
+    /// Its full name.
+    #[n(0)]
+    pub volume: String,
+    #[n(1)]
+    pub step: UpdateCopyStep,
+    /// The plan has promised the copy, so the update stops if it fails.
+    #[n(2)]
+    pub is_promised: bool,
+    #[n(3)]
+    pub copy: Option<EarlierCopy>,
+    /// The copy before an earlier update that has failed, or that this one takes back. That update may have changed the data already.
+    #[n(4)]
+    pub earlier: Option<EarlierCopy>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum UpdateCopyStep {
+    /// The update waits for a copy of this time or later.
+    #[n(0)]
+    Asked(#[n(0)] u64),
+    #[n(1)]
+    Over,
+    /// The reason, as text for the user.
+    #[n(2)]
+    Failed(#[n(0)] String),
+}
+
+impl UpdateCopy {
+    pub fn is_awaited(&self) -> bool {
+        matches!(self.step, UpdateCopyStep::Asked(_))
+    }
+
+    fn failure(&self) -> Option<String> {
+        let UpdateCopyStep::Failed(why) = &self.step else { return None };
+        Some(format!("volume {} was not copied before the update: {why}", self.volume))
+    }
+
+    fn sentences(&self) -> impl Iterator<Item = String> {
+        let way_back = |(copy, update): (Option<EarlierCopy>, &str)| {
+            let (volume, at, command) = (&self.volume, utc(copy?.at_ms), restore_command(&self.volume, &copy?.snapshot()));
+            Some(format!("volume {volume} was copied before {update}, at {at}, and {command} brings that data back"))
+        };
+        self.failure().into_iter().chain([(self.earlier, "the earlier update"), (self.copy, "the update")].into_iter().filter_map(way_back))
+    }
+}
+
+/// The copies for the newest update of a service.
+#[derive(Clone, Copy)]
+pub struct UpdateCopies<'a>(pub &'a [UpdateCopy]);
+
+impl UpdateCopies<'_> {
+    /// Says so while the newest version waits for a copy.
+    pub fn awaited(&self) -> Option<String> {
+        self.0.iter().find(|copy| copy.is_awaited()).map(|copy| format!("volume {} is being copied first", copy.volume))
+    }
+
+    /// Why the update must stop.
+    pub fn broken_promise(&self) -> Option<String> {
+        self.0.iter().filter(|copy| copy.is_promised).find_map(UpdateCopy::failure)
+    }
+
+    /// What a person must know about the data if the update fails. Empty, or it begins with `; `.
+    pub fn way_back(&self) -> String {
+        if self.broken_promise().is_some() {
+            return "; the new image has not run, and when the update begins anew, this failure no longer stops it".into();
+        }
+        self.0.iter().flat_map(UpdateCopy::sentences).map(|sentence| format!("; {sentence}")).collect()
+    }
+
+    /// What has become of each copy, for the person who watches the update.
+    pub fn notes(&self) -> Vec<String> {
+        let over = self.0.iter().filter(|copy| !copy.is_awaited());
+        over.flat_map(UpdateCopy::sentences).chain(self.awaited()).collect()
+    }
+}

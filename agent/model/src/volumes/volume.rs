@@ -1,0 +1,436 @@
+//! Volumes: folders with data, each on one node.
+//!
+//! To *give up* a volume means to remove it from use, for example with `disco volume rm`. Its data is kept for a while afterwards. A *copy*
+//! is a backup of a volume. The copies of a volume are stored in a *repository*, on another node or in a bucket (`copies.rs`).
+
+use super::{
+    copies::{CopyRecord, CopySource, MoveStep, Repository},
+    disk::DiskChange,
+};
+use crate::{
+    base::{
+        ids::{NodeId, OperationId},
+        limits::{COPY_MS_MAX, IMPORT_MS_MAX, VOLUME_KEPT_MS},
+    },
+    topic::Topic,
+};
+use alloc::{string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// A volume in the replicated state. The state stores it under its full name, like `data` or `blog/data`. If a service with one task writes
+/// to a folder of its node, the state records that folder as a volume too, under its path, like `/mnt/photos`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct VolumeRecord {
+    /// The node that has the data. This changes only if the volume has a disk (`model::volumes::disk`).
+    #[n(0)]
+    pub node: NodeId,
+    #[n(1)]
+    pub made_ms: u64,
+    /// Identifies the volume. Numbers are never reused, so a new volume with the same name gets its own folder and begins empty.
+    #[n(2)]
+    pub number: u64,
+    /// `Some(true)` once the volume has got its first content (kind 8). From then on, a missing folder is an error, and not a new volume.
+    #[n(3)]
+    pub is_filled: Option<bool>,
+    /// If it was restored, or is being restored: the time of the copy (kind 8).
+    #[n(4)]
+    pub restored_ms: Option<u64>,
+    /// Set once it was renamed (kind 8). A service that still asks for one of these names waits, instead of beginning empty.
+    #[n(5)]
+    pub former_names: Option<Vec<String>>,
+    /// Set from a restore by `on_loss` until a person has seen it (kind 9).
+    #[n(6)]
+    pub dropped: Option<DroppedWrites>,
+    /// The last images that have run on it, in the order of their first runs (kind 9).
+    #[n(7)]
+    pub writers: Option<Vec<crate::projects::rollback::Writer>>,
+}
+
+/// The writes that a volume lacks, because a copy has replaced it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct DroppedWrites {
+    /// How old the copy was then.
+    #[n(0)]
+    pub copy_age_ms: u64,
+    /// The number of the volume that has them.
+    #[n(1)]
+    pub volume: u64,
+}
+
+impl VolumeRecord {
+    pub fn new(node: NodeId, made_ms: u64, number: u64) -> VolumeRecord {
+        VolumeRecord { node, made_ms, number, is_filled: None, restored_ms: None, former_names: None, dropped: None, writers: None }
+    }
+
+    pub fn had_name(&self, name: &str) -> bool {
+        self.former_names.iter().flatten().any(|former| former == name)
+    }
+}
+
+/// A volume that is not in use: either it was given up, or it is new and its data is still arriving. The data stays on the node until it is
+/// deleted.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct GivenUpVolume {
+    /// The full name that the volume had before it was given up, or that it will get when all data has arrived.
+    #[n(0)]
+    pub name: String,
+    #[n(1)]
+    pub record: VolumeRecord,
+    /// When the volume was given up, or when its import began.
+    #[n(2)]
+    pub since_ms: u64,
+    /// The retention time is over, and the volume's node must delete the data.
+    #[n(3)]
+    pub is_over: bool,
+    /// If the volume's data is still arriving: the number that identifies this import.
+    #[n(4)]
+    pub import: Option<u64>,
+    /// If the volume is being restored: the copy from which its data comes.
+    #[n(5)]
+    pub copy: Option<CopySource>,
+    /// This volume was replaced by a volume that was restored from a copy. Its data may be newer than the copy, so the data is never
+    /// deleted automatically.
+    #[n(6)]
+    #[cbor(default)]
+    pub stays: bool,
+    /// A move or an import has replaced this volume. The user can restore it only by number, not by name.
+    #[n(7)]
+    #[cbor(default)]
+    pub is_replaced: bool,
+    /// See `VolumeChange::Waited` (kind 9).
+    #[n(8)]
+    pub waited_ms: Option<u64>,
+}
+
+impl GivenUpVolume {
+    pub fn new(name: String, record: VolumeRecord, since_ms: u64) -> GivenUpVolume {
+        GivenUpVolume {
+            name,
+            record,
+            since_ms,
+            is_over: false,
+            import: None,
+            copy: None,
+            stays: false,
+            is_replaced: false,
+            waited_ms: None,
+        }
+    }
+
+    /// How long the data is kept after `since_ms`. `None`: until a user deletes it.
+    pub fn kept_ms(&self) -> Option<u64> {
+        match self.import {
+            _ if self.stays => None,
+            Some(_) if self.record.restored_ms.is_some() => Some(COPY_MS_MAX),
+            Some(_) => Some(IMPORT_MS_MAX),
+            None => Some(VOLUME_KEPT_MS),
+        }
+    }
+
+    /// When the data will be deleted automatically. `None`: never.
+    pub fn deleted_ms(&self) -> Option<u64> {
+        if self.is_over { Some(self.since_ms) } else { Some(self.since_ms.saturating_add(self.kept_ms()?)) }
+    }
+}
+
+/// A volume in the status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeView {
+    /// The full name, or the path for a folder of the node.
+    pub name: String,
+    pub record: VolumeRecord,
+    /// The services whose newest version uses it.
+    pub used_by: Vec<String>,
+    /// The repositories that hold its copies, each with its number.
+    pub copies: Vec<(u64, Repository)>,
+    /// If the volume is being moved: the destination node and the current step.
+    pub moves: Option<(NodeId, MoveStep)>,
+    /// It is copied only when a person asks.
+    pub is_left_out: bool,
+    /// How long its copies would outlive it. 0: they go with its data, as before kind 8.
+    pub kept_ms: u64,
+    /// The node that would take over, and whether it has unpacked the newest copy.
+    pub standby: Option<(NodeId, bool)>,
+}
+
+/// In the status: the copies that a removed volume has left.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeftCopies {
+    pub name: String,
+    pub copies: Vec<(u64, Repository)>,
+    /// When the last of them will be deleted.
+    pub deleted_ms: u64,
+}
+
+/// A change to the volumes, as it appears in the log.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum VolumeChange {
+    /// A user gives up a volume. Its data stays for a while.
+    #[n(0)]
+    Remove {
+        /// Its full name.
+        #[n(0)]
+        name: String,
+        /// Give the volume up even if services use it.
+        #[n(1)]
+        used: bool,
+    },
+    /// Brings a given-up volume back.
+    #[n(1)]
+    Restore {
+        #[n(0)]
+        number: u64,
+        /// Bring the volume back even if another volume has the same name. The other volume is then given up.
+        #[n(1)]
+        replace: bool,
+        /// Set if this restore ends an import: all data of the import with this number has arrived.
+        #[n(2)]
+        import: Option<u64>,
+    },
+    /// Prepares a new volume whose data will arrive at `node`.
+    #[n(2)]
+    Import {
+        /// Its full name.
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: NodeId,
+        /// A random number that lets the requesting client find the new volume.
+        #[n(2)]
+        import: u64,
+        /// Allow the import even if a volume with this name exists.
+        #[n(3)]
+        replace: bool,
+    },
+    /// Orders the deletion of a given-up volume's data, or from kind 8 on also of a repository. Unless `early` is set, this is refused
+    /// until the retention time is over.
+    #[n(3)]
+    Delete {
+        #[n(0)]
+        number: u64,
+        #[n(1)]
+        early: bool,
+    },
+    /// The node has deleted the given-up volume or the repository with this number.
+    #[n(4)]
+    Forget(#[n(0)] u64),
+    /// Requests a new copy of the volume now.
+    #[n(5)]
+    Copy {
+        /// Its full name.
+        #[n(0)]
+        name: String,
+        /// The node that gets the copy; `None`: the cluster chooses.
+        #[n(1)]
+        node: Option<NodeId>,
+        /// True if the leader's plan requested the copy, false if a user did. See [`Repository::is_planned`].
+        #[n(2)]
+        is_planned: bool,
+    },
+    /// The repository with this number has a new copy.
+    #[n(6)]
+    Copied {
+        #[n(0)]
+        repository: u64,
+        #[n(1)]
+        copy: CopyRecord,
+    },
+    /// Prepares a new volume on `node`. The volume gets its data from a copy in `repository`.
+    #[n(7)]
+    FromCopy {
+        /// The new volume's full name. If the original volume has this name, the new volume replaces the original.
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: NodeId,
+        #[n(2)]
+        repository: u64,
+        /// A random number that lets the requesting client find the new volume.
+        #[n(3)]
+        import: u64,
+        /// Selects the copy by its time. `None` selects the newest copy.
+        #[n(8)]
+        at_ms: Option<u64>,
+    },
+    /// The new volume with this number has received all data from the copy.
+    #[n(8)]
+    Filled(#[n(0)] u64),
+    /// Copying has failed, either into this repository, or from this repository into the new volume with the number `volume`.
+    #[n(9)]
+    CopyFailed {
+        #[n(0)]
+        repository: u64,
+        /// `None`: the copy into the repository has failed.
+        #[n(1)]
+        volume: Option<u64>,
+        /// A message for the user.
+        #[n(2)]
+        why: String,
+        /// The node or bucket that stores the repository has too little free space.
+        #[n(3)]
+        is_full: bool,
+    },
+    /// Moves a volume to `node`. If a service uses the volume together with other volumes, those volumes move too. If `node` is the
+    /// volume's current node, this change cancels a move in progress.
+    #[n(10)]
+    Move {
+        /// Its full name.
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: NodeId,
+    },
+    /// One volume of the current move has completed a step. `repository` identifies the volume, because each volume has its own.
+    #[n(11)]
+    Moved {
+        #[n(0)]
+        repository: u64,
+        #[n(1)]
+        step: MoveStep,
+        /// The copy that the step has made; empty after [`MoveStep::Fill`].
+        #[n(2)]
+        snapshot: String,
+    },
+    /// The move of one volume has failed. `repository` identifies the volume, as in `Moved`.
+    #[n(12)]
+    MoveFailed {
+        #[n(0)]
+        repository: u64,
+        /// A message for the user.
+        #[n(1)]
+        why: String,
+        /// Another attempt would not help.
+        #[n(2)]
+        is_final: bool,
+    },
+    /// Records the time zone of a node with volumes, so that the volumes can be copied at night in the node's local time.
+    #[n(13)]
+    Zone {
+        #[n(0)]
+        node: NodeId,
+        /// See `Zone::parse`. An empty string means UTC.
+        #[n(1)]
+        rule: String,
+    },
+    /// Carries out the `on_loss` option after a volume's node was lost: prepares a new volume on another node, to be filled from a copy. If
+    /// a service uses the volume together with other volumes, those volumes are replaced too.
+    #[n(18)]
+    Lost {
+        /// Its full name.
+        #[n(0)]
+        name: String,
+        /// The node that gets the new volumes.
+        #[n(1)]
+        node: NodeId,
+        /// The time since the leader last heard from the volume's node.
+        #[n(2)]
+        silent_ms: u64,
+    },
+    /// Changes the disk of the volume with this number.
+    #[n(19)]
+    Disk {
+        #[n(0)]
+        number: u64,
+        /// The change is refused if this is no longer the disk's turn.
+        #[n(1)]
+        turn: u64,
+        #[n(2)]
+        change: DiskChange,
+    },
+    /// Records the provider's zone of a machine, so that the machine can take disks.
+    #[n(20)]
+    Located {
+        #[n(0)]
+        operation: OperationId,
+        #[n(1)]
+        zone: String,
+    },
+    /// Like `CopyFailed`, but the reason is that a file of the repository is missing or was changed.
+    #[n(21)]
+    Damaged {
+        #[n(0)]
+        repository: u64,
+        /// The new volume that was being filled. `None`: a copy was being made.
+        #[n(1)]
+        volume: Option<u64>,
+        /// A message for the user.
+        #[n(2)]
+        why: String,
+        /// The new volume has all files that are readable, and gets its name.
+        #[n(3)]
+        is_filled: bool,
+    },
+    /// Gives a volume and its copies another name in the same project. Both names are full names.
+    #[n(22)]
+    Rename {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        to: String,
+        /// If a volume has the name `to`, give that one up.
+        #[n(2)]
+        replace: bool,
+    },
+    /// A person has seen that this volume has lost data. See [`Repository::held`] and [`VolumeRecord::dropped`].
+    #[n(23)]
+    Accept(#[n(0)] String),
+    /// Chooses the standby node for this volume and those that are used with it. `None`: the volume needs none any more.
+    #[n(24)]
+    Standby {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: Option<NodeId>,
+    },
+    /// The standby with this number has unpacked `snapshot`, unless there is a `problem`.
+    #[n(25)]
+    Unpacked {
+        #[n(0)]
+        number: u64,
+        #[n(1)]
+        snapshot: String,
+        /// A message for the user, or empty.
+        #[n(2)]
+        problem: String,
+    },
+    /// This round of pruning is done. See [`Repository::pruning`].
+    #[n(26)]
+    Pruned {
+        #[n(0)]
+        repository: u64,
+        #[n(1)]
+        round: u64,
+    },
+    /// The leader has run for this many more milliseconds. Data that waits for its deletion adds them up, because no monotonic clock
+    /// survives a reboot, and a wall clock may be wrong.
+    #[n(27)]
+    Waited(#[n(0)] u64),
+}
+
+impl VolumeChange {
+    /// See `Command::kind`.
+    pub(crate) fn kind(&self) -> u32 {
+        use self::VolumeChange::*;
+        match self {
+            Pruned { .. } | Waited(_) => 9,
+            Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
+            Copied { copy, .. } if copy.facts.is_some() => 8,
+            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => 7,
+            Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => 7,
+            Lost { .. } | Disk { .. } | Located { .. } => 7,
+        }
+    }
+
+    /// Who may ask for this change.
+    pub fn topic(&self) -> Topic {
+        use self::VolumeChange::*;
+        match self {
+            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => Topic::Cluster,
+            Rename { .. } | Accept(_) => Topic::Cluster,
+            // The leader proposes these changes when a node reports the result of its work.
+            Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => Topic::Leader,
+            Lost { .. } | Disk { .. } | Located { .. } | Damaged { .. } | Standby { .. } | Unpacked { .. } => Topic::Leader,
+            Pruned { .. } | Waited(_) => Topic::Leader,
+        }
+    }
+}

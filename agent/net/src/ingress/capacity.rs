@@ -1,0 +1,264 @@
+//! Decides whether the node has room for a connection or a request. Each has a price in memory and sockets, which it holds while it is open.
+
+use crate::share::is_within_share;
+use disco_model::network::ingress::{VisitorLimit, VisitorLoad};
+use proto::Source;
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    net::IpAddr,
+    rc::Rc,
+};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Price {
+    pub bytes: usize,
+    pub files: usize,
+}
+
+impl Price {
+    pub(super) const CONNECTION: Price = Price { bytes: 13 << 10, files: 1 };
+    /// With its connection to a task, and the smallest buffer for each direction.
+    pub(super) const REQUEST: Price = Price { bytes: 12 << 10, files: 1 };
+    /// What HTTP/2 adds to a connection.
+    pub(super) const HTTP2: Price = Price::of(20 << 10);
+    /// The window with which HTTP/2 begins, or a head of the largest size.
+    pub(super) const WINDOW: Price = Price::of(64 << 10);
+    /// What TLS or HTTP/2 add to a connection to a task.
+    pub(super) const TASK_PROTOCOL: Price = Price::of(96 << 10);
+
+    pub(super) const fn of(bytes: usize) -> Price {
+        Price { bytes, files: 0 }
+    }
+
+    pub(super) fn plus(self, other: Price) -> Price {
+        Price { bytes: self.bytes + other.bytes, files: self.files + other.files }
+    }
+
+    fn minus(self, other: Price) -> Price {
+        Price { bytes: self.bytes.saturating_sub(other.bytes), files: self.files.saturating_sub(other.files) }
+    }
+
+    fn both(self, other: Price, holds: impl Fn(usize, usize) -> bool) -> bool {
+        holds(self.bytes, other.bytes) && holds(self.files, other.files)
+    }
+}
+
+/// What a request can do without.
+#[derive(Clone, Copy)]
+pub(super) enum Comfort {
+    Gzip,
+    /// For a connection with a large upload over HTTP/2: more than 20 MB/s at 50 ms.
+    WideWindow,
+}
+
+impl Comfort {
+    pub(super) const fn bytes(self) -> usize {
+        match self {
+            Comfort::Gzip => 384 << 10,
+            Comfort::WideWindow => 3 << 20,
+        }
+    }
+}
+
+/// How long a limit is reported after it has refused a visitor.
+const REMEMBERED_MS: u64 = 60_000;
+const REPORTED_MAX: usize = 8;
+/// For the daemon, and for the sockets over which `discod links` hands out connections.
+const OWN_FILES: usize = 64;
+
+type Account = Rc<Cell<Price>>;
+
+#[derive(Default)]
+pub(super) struct Room {
+    max: Price,
+    all: Account,
+    comforts: [Account; 2],
+    services: RefCell<BTreeMap<String, Account>>,
+    addresses: RefCell<BTreeMap<Source, Account>>,
+    /// What buffers hold beyond their own allowance.
+    pub excess_bytes: Cell<usize>,
+    refused: Cell<[u64; 4]>,
+    reached: RefCell<BTreeMap<VisitorLimit, u64>>,
+}
+
+/// Holds a price until it is dropped.
+pub(super) struct Ticket {
+    price: Price,
+    /// Those of the node, the service and the address.
+    accounts: [Option<Account>; 3],
+}
+
+impl Room {
+    /// Visitors may take half of the memory. The tasks and the kernel's buffers need the rest.
+    pub(super) fn new(memory_bytes: usize, files: usize) -> Room {
+        Room { max: Price { bytes: memory_bytes / 2, files: files.saturating_sub(OWN_FILES) }, ..Room::default() }
+    }
+
+    /// Large buffers may take this much besides, and so may each [`Comfort`].
+    pub(super) fn extra_bytes(&self) -> usize {
+        self.max.bytes / 8
+    }
+
+    /// Connections get further than requests, so that a visitor can be told why the request is refused. `address`: `None` has no limit.
+    ///
+    /// # Errors
+    /// There is no room.
+    pub(super) fn connect(&self, price: Price, address: Option<IpAddr>) -> Result<Ticket, VisitorLimit> {
+        let free = self.free(price)?;
+        Ok(Ticket::new(price, [Some(self.all.clone()), None, self.of_address(address, free, 2)?]))
+    }
+
+    /// A service gets seven eighths of what the others leave, and an address a quarter.
+    ///
+    /// # Errors
+    /// There is no room.
+    pub(super) fn admit(&self, price: Price, service: &str, address: Option<IpAddr>) -> Result<Ticket, VisitorLimit> {
+        let free = self.free(price.plus(Price { bytes: self.max.bytes / 128, files: self.max.files / 128 }))?;
+        let mut services = self.services.borrow_mut();
+        let own = services.get(service).cloned().unwrap_or_else(|| services.entry(service.to_owned()).or_default().clone());
+        if !own.get().both(free, is_within_share) {
+            return Err(VisitorLimit::Share(service.to_owned()));
+        }
+        Ok(Ticket::new(price, [Some(self.all.clone()), Some(own), self.of_address(address, free, 3)?]))
+    }
+
+    pub(super) fn comfort(&self, comfort: Comfort) -> Option<Ticket> {
+        let (account, price) = (&self.comforts[comfort as usize], Price::of(comfort.bytes()));
+        (account.get().bytes + price.bytes <= self.extra_bytes()).then(|| Ticket::new(price, [Some(account.clone()), None, None]))
+    }
+
+    fn taken(&self) -> Price {
+        self.all.get().plus(Price::of(self.excess_bytes.get()))
+    }
+
+    fn free(&self, needed: Price) -> Result<Price, VisitorLimit> {
+        match self.max.minus(self.taken()) {
+            free if free.bytes < needed.bytes => Err(VisitorLimit::Memory),
+            free if free.files < needed.files => Err(VisitorLimit::Files),
+            free => Ok(free),
+        }
+    }
+
+    /// An address must leave `times` as much free as it has.
+    fn of_address(&self, address: Option<IpAddr>, free: Price, times: usize) -> Result<Option<Account>, VisitorLimit> {
+        let Some(address) = address else { return Ok(None) };
+        let own = self.addresses.borrow_mut().entry(Source::of(address)).or_default().clone();
+        if own.get().both(free, |own, free| own * times <= free) { Ok(Some(own)) } else { Err(VisitorLimit::Address(address.to_string())) }
+    }
+
+    /// Whether idle connections must make room. That begins before one service has used up its share.
+    pub(super) fn is_crowded(&self) -> bool {
+        !self.taken().both(self.max, |taken, max| taken <= max / 4 * 3)
+    }
+
+    pub(super) fn note_refusal(&self, limit: &VisitorLimit, now_ms: u64) {
+        let (mut refused, mut reached) = (self.refused.get(), self.reached.borrow_mut());
+        refused[match limit {
+            VisitorLimit::Memory => 0,
+            VisitorLimit::Files => 1,
+            VisitorLimit::Share(_) => 2,
+            VisitorLimit::Address(_) => 3,
+        }] += 1;
+        self.refused.set(refused);
+        reached.insert(limit.clone(), now_ms);
+        if reached.len() > REPORTED_MAX {
+            reached.pop_last();
+        }
+    }
+
+    /// Forgets unused accounts and old refusals.
+    pub(super) fn tidy(&self, now_ms: u64) {
+        self.services.borrow_mut().retain(|_, account| Rc::strong_count(account) > 1);
+        self.addresses.borrow_mut().retain(|_, account| Rc::strong_count(account) > 1);
+        self.reached.borrow_mut().retain(|_, at_ms| now_ms < *at_ms + REMEMBERED_MS);
+    }
+
+    pub(super) fn load(&self, connections: u64) -> VisitorLoad {
+        let reached = self.reached.borrow().keys().cloned().collect();
+        VisitorLoad {
+            connections,
+            bytes: self.taken().bytes as u64,
+            bytes_max: self.max.bytes as u64,
+            refused: self.refused.get(),
+            reached,
+        }
+    }
+}
+
+impl Ticket {
+    fn new(price: Price, accounts: [Option<Account>; 3]) -> Ticket {
+        let mut ticket = Ticket { price: Price::default(), accounts };
+        ticket.raise(price);
+        ticket
+    }
+
+    pub(super) fn raise(&mut self, more: Price) {
+        self.price = self.price.plus(more);
+        self.accounts.iter().flatten().for_each(|account| account.set(account.get().plus(more)));
+    }
+
+    /// A connection counts for the service of its first request.
+    pub(super) fn follow(&mut self, request: &Ticket) {
+        if let (None, Some(service)) = (&self.accounts[1], &request.accounts[1]) {
+            service.set(service.get().plus(self.price));
+            self.accounts[1] = Some(service.clone());
+        }
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.accounts.iter().flatten().for_each(|account| account.set(account.get().minus(self.price)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What the kernel leaves of 1 GiB.
+    const SMALL_MACHINE: usize = 900 << 20;
+
+    fn websocket(room: &Room, service: &str, address: Option<IpAddr>) -> Result<[Ticket; 2], VisitorLimit> {
+        let mut connection = room.connect(Price::CONNECTION, address)?;
+        let request = room.admit(Price::REQUEST.plus(Price::of(2048)), service, address)?;
+        connection.follow(&request);
+        Ok([connection, request])
+    }
+
+    #[test]
+    fn a_small_machine_holds_ten_thousand_connections_without_closing_any() {
+        let room = Room::new(SMALL_MACHINE, 1 << 19);
+        let websockets: Result<Vec<_>, _> = (0..10_000).map(|_| websocket(&room, "web", None)).collect();
+        assert!(websockets.is_ok() && !room.is_crowded());
+        drop(websockets);
+        let browsers: Result<Vec<_>, _> = (0..10_000).map(|_| room.connect(Price::CONNECTION.plus(Price::HTTP2), None)).collect();
+        assert!(browsers.is_ok() && !room.is_crowded());
+    }
+
+    #[test]
+    fn neither_an_address_nor_a_service_takes_all_room() {
+        for (room, last) in
+            [(Room::new(SMALL_MACHINE, 1 << 19), VisitorLimit::Memory), (Room::new(SMALL_MACHINE, 4096), VisitorLimit::Files)]
+        {
+            let mut held = Vec::new();
+            let mut fill = |service, address: Option<IpAddr>| {
+                held.push(websocket(&room, service, address).expect("there is room for another"));
+                held.extend(std::iter::from_fn(|| websocket(&room, service, address).ok()));
+                assert!(room.connect(Price::CONNECTION, address).is_ok(), "a visitor must get far enough to be told");
+                websocket(&room, service, address).err()
+            };
+            assert_eq!(fill("web", Some([203, 0, 113, 7].into())), Some(VisitorLimit::Address("203.0.113.7".into())));
+            assert_eq!(fill("web", None), Some(VisitorLimit::Share("web".into())));
+            fill("shop", None);
+            held.extend(std::iter::from_fn(|| websocket(&room, "blog", None).ok()));
+            assert_eq!(websocket(&room, "wiki", None).err(), Some(last.clone()));
+            room.note_refusal(&last, 0);
+            assert_eq!(room.load(0).reached, [last]);
+            drop(held);
+            room.tidy(REMEMBERED_MS);
+            assert_eq!((room.taken(), room.load(0).reached, room.services.borrow().len()), (Price::default(), vec![], 0));
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! What all connections of the process `discod ingress` share.
+
+use super::{
+    capacity::{Price, Room, Ticket},
+    logins::Logins,
+    requests::Requests,
+    table::Live,
+    tasks::Tasks,
+    tls,
+    wire::{
+        buffer,
+        events::{now_ms, within},
+    },
+};
+use crate::share;
+use disco_model::network::ingress::VisitorLoad;
+use rustls::ServerConfig;
+use smol::LocalExecutor;
+use std::{
+    cell::Cell,
+    io,
+    net::IpAddr,
+    sync::Arc,
+    task::{Poll, Waker},
+};
+
+pub(super) struct Shared {
+    pub live: Arc<Live>,
+    pub tls: Arc<ServerConfig>,
+    pub tasks: Tasks,
+    pub logins: Logins,
+    pub requests: Requests,
+    pub executor: LocalExecutor<'static>,
+    pub connections: Cell<u64>,
+    /// The port for HTTPS. 0: none is open yet.
+    pub secure_port: Cell<u16>,
+    /// A successor has taken over.
+    pub is_retired: Cell<bool>,
+    room: Room,
+    /// Ends the wait of `until_visitor`.
+    watcher: Cell<Option<Waker>>,
+}
+
+impl Shared {
+    /// # Errors
+    /// The system's random number generator has failed.
+    pub(super) fn new() -> io::Result<Shared> {
+        let (live, room) = (Arc::<Live>::default(), Room::new(share::memory_bytes() as usize, share::files() as usize));
+        buffer::allow(room.extra_bytes());
+        let (tasks, logins, requests, executor, connections, secure_port, is_retired, watcher) = Default::default();
+        Ok(Shared {
+            tls: tls::for_visitors(live.clone())?,
+            live,
+            tasks,
+            logins,
+            requests,
+            executor,
+            connections,
+            secure_port,
+            is_retired,
+            room,
+            watcher,
+        })
+    }
+
+    pub(super) fn room(&self) -> &Room {
+        self.room.excess_bytes.set(buffer::excess_bytes());
+        &self.room
+    }
+
+    /// Takes room for a connection from this address, or notes that there is none.
+    pub(super) fn connect(&self, price: Price, from: IpAddr) -> Option<Ticket> {
+        self.watcher.take().into_iter().for_each(Waker::wake);
+        self.room().connect(price, self.live.now().limited(from)).inspect_err(|limit| self.room.note_refusal(limit, now_ms())).ok()
+    }
+
+    /// Whether somebody connects within this time.
+    pub(super) async fn until_visitor(&self, ms: u64) -> bool {
+        let mut is_watching = false;
+        let came = within(ms, |cx| {
+            let was_woken = self.watcher.replace(Some(cx.waker().clone())).is_none();
+            if std::mem::replace(&mut is_watching, true) && was_woken { Poll::Ready(()) } else { Poll::Pending }
+        });
+        came.await.is_some()
+    }
+
+    pub(super) fn load(&self) -> VisitorLoad {
+        self.room().load(self.connections.get())
+    }
+}

@@ -1,0 +1,159 @@
+//! Keeps one process running while its table is not empty, and sends it each new table.
+
+use super::{About, Place, Question};
+use async_channel::{Receiver, Sender};
+use disco_model::services::runner::Resident;
+use disco_os::resident::Rank;
+use futures_lite::{AsyncReadExt, FutureExt};
+use proto::Spawner;
+use smol::Async;
+use std::{
+    future::pending,
+    io,
+    os::unix::net::UnixStream,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+/// How long to wait before the process is started again.
+const AGAIN: Duration = Duration::from_millis(500);
+
+/// What differs between the two processes.
+pub(crate) trait Charge: Send + Sync + 'static {
+    const ROLE: Resident;
+    type Table: Send + Sync;
+
+    /// Whether the node needs no process with this table.
+    fn is_empty(table: &Self::Table) -> bool;
+
+    /// Sends the process the table and whatever else it lacks. If that must be tried again, returns how long to wait.
+    fn feed(&self, place: &Place, table: &Self::Table, to: &Async<UnixStream>)
+    -> impl Future<Output = io::Result<Option<Duration>>> + Send;
+
+    /// A process was started, because none answered.
+    fn has_started(&self) {}
+
+    /// No process runs. `error`: why, if one is needed.
+    fn lacks_process(&self, error: Option<io::Error>);
+}
+
+pub(crate) struct Keeper<C: Charge> {
+    pub place: Arc<Place>,
+    pub charge: C,
+    /// `None`: the daemon has not got a table yet, and a process that it finds keeps the one that it has.
+    table: Mutex<Option<Arc<C::Table>>>,
+    changed: Sender<()>,
+    /// Whether another process has become the current one.
+    has_moved: AtomicBool,
+    /// Why the process could not be started or fed the last time.
+    failure: Mutex<Option<String>>,
+}
+
+impl<C: Charge> Keeper<C> {
+    pub(crate) fn spawn(place: Arc<Place>, charge: C, spawner: &Spawner) -> Arc<Keeper<C>> {
+        let (changed, changes) = async_channel::bounded(1);
+        let keeper = Arc::new(Keeper {
+            place,
+            charge,
+            table: Mutex::default(),
+            changed,
+            has_moved: AtomicBool::new(false),
+            failure: Mutex::default(),
+        });
+        spawner.0.spawn(keeper.clone().run(changes)).detach();
+        keeper
+    }
+
+    pub(crate) fn set(&self, table: C::Table) {
+        *self.table.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(table));
+        self.wake();
+    }
+
+    pub(crate) fn table(&self) -> Option<Arc<C::Table>> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Connects to the current process anew.
+    pub(crate) fn follow_successor(&self) {
+        self.has_moved.store(true, Relaxed);
+        self.wake();
+    }
+
+    /// Returns when the process has answered, or at once if none is needed.
+    pub(crate) async fn ping(&self) -> io::Result<()> {
+        if self.is_needed() {
+            let failure = || self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let stream = self.place.connect(C::ROLE).await.map_err(|error| failure().map_or(error, io::Error::other))?;
+            // One that does not know the question closes the connection, which is an answer too.
+            let _ = super::ask::<About>(&stream, &Question::About).await;
+        }
+        Ok(())
+    }
+
+    fn wake(&self) {
+        // If the channel is full, a wake-up is already pending.
+        let _ = self.changed.try_send(());
+    }
+
+    fn is_needed(&self) -> bool {
+        self.table().is_some_and(|table| !C::is_empty(&table))
+    }
+
+    async fn run(self: Arc<Self>, changes: Receiver<()>) {
+        while changes.recv().await.is_ok() {
+            while self.table().is_some() {
+                let talked = self.talk(&changes).await;
+                if self.has_moved.swap(false, Relaxed) {
+                    continue;
+                }
+                if !self.is_needed() {
+                    self.charge.lacks_process(None);
+                    break;
+                }
+                *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = talked.as_ref().err().map(io::Error::to_string);
+                if let Err(error) = talked {
+                    self.charge.lacks_process(Some(error));
+                }
+                async_io::Timer::after(AGAIN).await;
+            }
+        }
+    }
+
+    /// Returns when the process closes the connection, or is no longer the current one. A process that is not needed gets the empty table
+    /// too, because an earlier daemon may have started it.
+    async fn talk(&self, changes: &Receiver<()>) -> io::Result<()> {
+        let stream = match self.place.connect(C::ROLE).await {
+            Err(_) if self.is_needed() => {
+                self.place.start(C::ROLE, Rank::Current).await?;
+                self.charge.has_started();
+                self.place.connect(C::ROLE).await?
+            }
+            connected => connected?,
+        };
+        loop {
+            let _ = changes.try_recv();
+            let Some(table) = self.table().filter(|_| !self.has_moved.load(Relaxed)) else { return Ok(()) };
+            let again = self.charge.feed(&self.place, &table, &stream).await?;
+            drop(table);
+            let change = async { changes.recv().await.is_ok() };
+            // The process sends nothing at this point, so the read returns only when the connection closes.
+            let ended = async {
+                let _ = (&stream).read(&mut [0]).await;
+                false
+            };
+            let timer = async {
+                match again {
+                    Some(pause) => drop(async_io::Timer::after(pause).await),
+                    None => pending().await,
+                }
+                true
+            };
+            if !change.or(ended).or(timer).await {
+                return Ok(());
+            }
+        }
+    }
+}

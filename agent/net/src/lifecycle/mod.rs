@@ -1,0 +1,120 @@
+//! The daemon's side of the life cycle of `discod links` and `discod ingress`. `disco_os::resident` describes their files.
+//!
+//! A `keeper` for each of the two starts the process when it is needed, finds it again, and sends it each new table. `crate::renewal` replaces a
+//! process that runs another program than it should.
+
+pub(crate) mod keeper;
+pub(crate) mod runner;
+
+use disco_model::{
+    base::ids::NodeId,
+    services::runner::{LinkRequest, Resident},
+};
+use disco_os::{
+    descriptor, frame, helpers,
+    resident::{self, Home, Rank},
+};
+use minicbor::{Decode, Encode};
+use smol::Async;
+use std::{
+    io::{self, ErrorKind},
+    net::TcpListener,
+    os::{fd::AsFd, unix::net::UnixStream},
+    path::{Path, PathBuf},
+};
+
+/// Where the processes `discod links` and `discod ingress` run, and for which node.
+#[derive(Clone, Debug)]
+pub struct Place {
+    pub node: NodeId,
+    /// The host name or address at which others reach this node.
+    pub host: String,
+    /// The daemon's data dir.
+    pub folder: PathBuf,
+    /// The runner's socket.
+    pub runner: PathBuf,
+    /// Whether the service manager (systemd) has started the runner. If so, the runner starts these processes too, so that they keep
+    /// running when the service manager restarts the daemon.
+    pub is_service: bool,
+}
+
+impl Place {
+    pub(crate) fn home(&self, role: Resident) -> Home<'_> {
+        Home { folder: &self.folder, role }
+    }
+
+    /// Connects to the current process.
+    pub(crate) async fn connect(&self, role: Resident) -> io::Result<Async<UnixStream>> {
+        resident::connect(&self.home(role).current()).await
+    }
+
+    pub(crate) async fn start(&self, role: Resident, rank: Rank) -> io::Result<()> {
+        if self.is_service {
+            let text = |path: &Path| path.to_string_lossy().into_owned();
+            let (folder, runner) = (text(&self.folder), text(&self.runner));
+            let request = match (rank, role) {
+                (Rank::Successor, _) => LinkRequest::BeginSuccessor { role, folder, runner },
+                (Rank::Current, Resident::Ingress) => LinkRequest::BeginIngress { folder },
+                (Rank::Current, _) => LinkRequest::Begin { folder, runner },
+            };
+            return runner::ask(&self.runner, request).await.map(drop);
+        }
+        let place = self.clone();
+        // Use /proc/self/exe, not the program's path: the file at that path may have been replaced.
+        helpers::unblock(move || {
+            place.home(role).start(
+                rank,
+                "/proc/self/exe".as_ref(),
+                resident::own_program()?.as_str(),
+                &place.runner,
+                disco_os::syscall::effective_uid(),
+            )
+        })
+        .await
+    }
+}
+
+/// The questions that both processes answer. Each has these two among its own messages, with the same numbers.
+#[derive(Clone, Copy, Debug, Encode)]
+pub(crate) enum Question {
+    #[n(16)]
+    About,
+    #[n(17)]
+    Listeners,
+}
+
+/// What a process says about itself.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct About {
+    #[n(0)]
+    pub pid: u32,
+    /// The SHA-256 of its program. Empty: it is too old to say so.
+    #[n(1)]
+    pub program: String,
+    /// Whether it has got a table, and has opened what that asks for.
+    #[n(2)]
+    pub is_ready: bool,
+}
+
+/// Sends the number of the sockets, and then each of them.
+pub(crate) async fn send_listeners(stream: &Async<UnixStream>, listeners: &[impl AsFd]) -> io::Result<()> {
+    frame::send(&mut &*stream, &listeners.len()).await?;
+    for listener in listeners {
+        descriptor::send(stream, listener).await?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn receive_listeners(stream: &Async<UnixStream>, count: usize) -> io::Result<Vec<TcpListener>> {
+    let mut listeners = Vec::new();
+    for _ in 0..count {
+        listeners.push(descriptor::receive(stream).await?.into());
+    }
+    Ok(listeners)
+}
+
+/// Sends a message, and waits for its answer.
+pub(crate) async fn ask<T: for<'b> Decode<'b, ()>>(stream: &Async<UnixStream>, question: &impl Encode<()>) -> io::Result<T> {
+    frame::send(&mut &*stream, question).await?;
+    frame::receive(&mut &*stream).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
+}

@@ -1,0 +1,329 @@
+//! Decides what the name server answers. A task sees only the names of the services that it may call.
+
+use disco_model::{
+    network::table::{Address, Member, NetworkTable, Seat},
+    projects::project::Project,
+    services::task::TaskNumber,
+};
+use simple_dns::{
+    CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE,
+    rdata::{A, OPT, PTR, RData},
+};
+use std::{
+    collections::VecDeque,
+    net::Ipv4Addr,
+    time::{Duration, Instant},
+};
+
+const TTL_S: u32 = 5;
+/// The size of an answer over UDP, unless the question allows more (RFC 1035, 2.3.4).
+const UDP_BYTES: u16 = 512;
+pub(in crate::links) const QUESTION_BYTES_MAX: u16 = 4096;
+const HEADER_BYTES: usize = 12;
+/// The size of an A record whose name is a pointer to the question.
+const RECORD_BYTES: usize = 16;
+/// How long, and for how many names, an asker is taken to be going through its `search` list.
+const SEARCHES_FOR: Duration = Duration::from_secs(1);
+const SEARCHES_MAX: usize = 32;
+
+/// How a task reaches others.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::links) enum Way {
+    Packets,
+    /// Its node lacks root or a TUN device.
+    Proxy,
+}
+
+pub(in crate::links) struct Asker<'a> {
+    table: &'a NetworkTable,
+    service: &'a str,
+    pub member: &'a Member,
+    seat: &'a Seat,
+    way: Way,
+}
+
+/// What one answer leaves for the next.
+#[derive(Default)]
+pub(in crate::links) struct Answers {
+    turn: u32,
+    /// Who has just learned that a name of the cluster has no IPv6 address.
+    searches: VecDeque<(TaskNumber, String, Instant)>,
+}
+
+impl Answers {
+    /// `None`: the question is for an outside server.
+    pub(in crate::links) fn answer(&mut self, asker: &Asker, question: &[u8], is_udp: bool, now: Instant) -> Option<Vec<u8>> {
+        let inside = self.of_cluster(asker, question, is_udp, now);
+        inside.or_else(|| asker.member.is_internal.then(|| failure(question, RCODE::NameError)))
+    }
+
+    fn of_cluster(&mut self, asker: &Asker, question: &[u8], is_udp: bool, now: Instant) -> Option<Vec<u8>> {
+        let query = Packet::parse(question).ok().filter(|query| query.opcode() == OPCODE::StandardQuery)?;
+        let [asked] = &query.questions[..] else { return None };
+        let name = String::from_utf8(asked.qname.as_bytes().collect::<Vec<_>>().join(&b'.')).ok()?.to_ascii_lowercase();
+        let wants = |kind| asked.qtype == QTYPE::TYPE(kind) || asked.qtype == QTYPE::ANY;
+        let record = |data| ResourceRecord::new(asked.qname.clone(), CLASS::IN, TTL_S, data);
+        let mut reply = reply_to(&query);
+        reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+        if let Some(address) = reversed(&name).filter(|address| address.range() == asker.table.own.range()) {
+            let Some(host) = asker.name_of(address) else { return Some(failure(question, RCODE::NameError)) };
+            reply.answers.extend(wants(TYPE::PTR).then(|| record(RData::PTR(PTR(Name::new_unchecked(host))))));
+            return reply.build_bytes_vec_compressed().ok();
+        }
+        let found = asker.addresses_of(&name);
+        let is_searching = asked.qtype == QTYPE::TYPE(TYPE::AAAA) && self.is_searching(asker.seat.task, name, found.is_some(), now);
+        let mut addresses = found.or(is_searching.then(Vec::new))?;
+        if wants(TYPE::A) && !addresses.is_empty() {
+            // Not in equal steps: a task that asks for two names in turn would get each in the same order every time.
+            self.turn = self.turn.wrapping_add(0x9e37_79b9);
+            let first = (u64::from(self.turn) * addresses.len() as u64) >> 32;
+            addresses.rotate_left(first as usize);
+            let bytes_max = if is_udp { query.opt().map_or(0, |opt| opt.udp_packet_size).max(UDP_BYTES) } else { u16::MAX };
+            let room = usize::from(bytes_max).saturating_sub(question.len()) / RECORD_BYTES;
+            if addresses.len() > room {
+                reply.set_flags(PacketFlag::TRUNCATION);
+            }
+            reply.answers.extend(addresses.iter().take(room).map(|address| record(RData::A(A { address: address.0 }))));
+        }
+        reply.build_bytes_vec_compressed().ok()
+    }
+
+    /// After an empty answer for `db`, glibc asks for `db.example.org`, and so on through its `search` list. An outside server would delay
+    /// the service's name, or even give a stranger's IPv6 address for it.
+    fn is_searching(&mut self, task: TaskNumber, name: String, is_of_cluster: bool, now: Instant) -> bool {
+        self.searches.retain(|(.., since)| now - *since < SEARCHES_FOR);
+        if is_of_cluster {
+            self.searches.truncate(SEARCHES_MAX - 1);
+            self.searches.push_front((task, name + ".", now));
+            return false;
+        }
+        self.searches.iter().any(|(asker, start, _)| *asker == task && name.starts_with(start))
+    }
+}
+
+impl<'a> Asker<'a> {
+    pub(in crate::links) fn find(table: &'a NetworkTable, way: Way, is_asker: impl Fn(&Seat) -> bool) -> Option<Asker<'a>> {
+        let seat = |member: &'a Member| member.seats.iter().find(|seat| is_asker(seat));
+        table.members.iter().find_map(|(service, member)| Some(Asker { table, service, member, seat: seat(member)?, way }))
+    }
+
+    /// `None`: it is not a name of the cluster.
+    fn addresses_of(&self, name: &str) -> Option<Vec<Address>> {
+        let in_network = |network: &'a String| {
+            let hosts = [network.replace('/', "_"), short(network).to_owned()];
+            let host = hosts.iter().find_map(|ending| name.strip_suffix(&ending.to_ascii_lowercase())?.strip_suffix('.'))?;
+            self.of_host(host, Some(network))
+        };
+        let tasks = || {
+            let members = self.members_named(name.strip_prefix("tasks.")?, None)?.into_iter();
+            Some(
+                members
+                    .flat_map(|member| member.seats.iter().filter(|seat| seat.runs).filter_map(|seat| self.of_seat(member, seat)))
+                    .collect(),
+            )
+        };
+        let mut found = self.of_host(name, None).or_else(|| self.member.networks.keys().find_map(in_network)).or_else(tasks)?;
+        found.sort_unstable();
+        found.dedup();
+        Some(found)
+    }
+
+    /// `only`: look in this network alone.
+    fn of_host(&self, name: &str, only: Option<&str>) -> Option<Vec<Address>> {
+        if let Some(members) = self.members_named(name, only) {
+            return Some(members.into_iter().flat_map(|member| self.of_member(member)).collect());
+        }
+        let mut found = Vec::new();
+        for (service, member) in self.table.members.iter().filter(|(_, member)| only.is_none_or(|only| member.networks.contains_key(only)))
+        {
+            let named = member.seats.iter().filter(|seat| has(&seat.names, name) && self.table.allows(self.service, service));
+            // A task and its predecessor may have the same name.
+            let rank = |seat: &Seat| (seat.task == self.seat.task, seat.is_direct, seat.runs);
+            let best = named.clone().map(rank).max();
+            found.extend(named.filter(|seat| Some(rank(seat)) == best).filter_map(|seat| self.of_seat(member, seat)));
+        }
+        unless_empty(found)
+    }
+
+    fn members_named(&self, name: &str, only: Option<&str>) -> Option<Vec<&'a Member>> {
+        if let Some((_, target)) = self.member.links.iter().find(|(link, _)| only.is_none() && link.eq_ignore_ascii_case(name)) {
+            // If the target does not exist, the name must not lead to an outside host either.
+            return Some(Vec::from_iter(self.table.members.get(target)));
+        }
+        let is_common = |network: &str| self.member.networks.contains_key(network) && only.is_none_or(|only| only == network);
+        let among_first = |count: usize| {
+            let is_named = |(network, names): (&String, &Vec<String>)| has(&names[..count.min(names.len())], name) && is_common(network);
+            let named = || self.table.members.iter().filter(|(_, member)| member.networks.iter().any(is_named));
+            // Two projects in one network often both have a `db`.
+            let own = Project::of(self.service);
+            let has_own = named().any(|(service, _)| own.owns(service));
+            unless_empty(named().filter(|(service, _)| !has_own || own.owns(service)).map(|(_, member)| member).collect())
+        };
+        let own = || short(self.service).eq_ignore_ascii_case(name).then(|| vec![self.member]);
+        among_first(1).or_else(|| among_first(usize::MAX)).or_else(own)
+    }
+
+    fn of_member(&self, member: &Member) -> Vec<Address> {
+        if member.has_one_task && std::ptr::eq(member, self.member) {
+            Vec::from_iter(self.of_seat(member, self.seat))
+        } else if self.way == Way::Packets && !member.answers.is_empty() {
+            member.answers.clone()
+        } else {
+            Vec::from_iter(member.address())
+        }
+    }
+
+    fn of_seat(&self, member: &Member, seat: &Seat) -> Option<Address> {
+        if self.way == Way::Packets || seat.task == self.seat.task { Some(seat.address) } else { member.address() }
+    }
+
+    /// A task also learns the names of its callers.
+    fn name_of(&self, address: Address) -> Option<&'a str> {
+        let (service, member) = self.table.members.iter().find(|(_, member)| member.blocks.contains(&address.block()))?;
+        let of_seat = member.seats.iter().find(|seat| seat.address == address).and_then(|seat| seat.names.first());
+        let name = of_seat.map_or(short(service), String::as_str);
+        let is_known = self.table.allows(self.service, service) || self.table.allows(service, self.service);
+        (is_known && name.split('.').all(|label| label.len() < 64)).then_some(name)
+    }
+}
+
+pub(in crate::links) fn is_question(message: &[u8]) -> bool {
+    message.len() >= HEADER_BYTES && message[2] & 0x80 == 0
+}
+
+/// The code of `message`, if it answers `question`.
+pub(super) fn code_of(message: &[u8], question: &[u8]) -> Option<RCODE> {
+    (message.len() >= HEADER_BYTES && !is_question(message) && question.starts_with(&message[..2]))
+        .then(|| u16::from(message[3] & 0xf).into())
+}
+
+/// An answer without records.
+pub(in crate::links) fn failure(question: &[u8], code: RCODE) -> Vec<u8> {
+    let id = question.first_chunk().map_or(0, |id| u16::from_be_bytes(*id));
+    let mut reply = reply_to(&Packet::parse(question).unwrap_or_else(|_| Packet::new_query(id)));
+    *reply.rcode_mut() = code;
+    reply.build_bytes_vec().unwrap_or_default()
+}
+
+fn reply_to<'a>(query: &Packet<'a>) -> Packet<'a> {
+    let mut reply = Packet::new_reply(query.id());
+    reply.questions.extend(query.questions.first().cloned());
+    // Go takes an empty answer without this flag for a failure of the server.
+    reply.set_flags(PacketFlag::RECURSION_AVAILABLE);
+    if query.has_flags(PacketFlag::RECURSION_DESIRED) {
+        reply.set_flags(PacketFlag::RECURSION_DESIRED);
+    }
+    *reply.opt_mut() = query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: QUESTION_BYTES_MAX, version: 0 });
+    reply
+}
+
+/// The address that a name like `2.4.77.10.in-addr.arpa` asks about.
+fn reversed(name: &str) -> Option<Address> {
+    Some(Address(name.strip_suffix(".in-addr.arpa")?.parse::<Ipv4Addr>().ok()?.to_bits().swap_bytes()))
+}
+
+/// A full name without its project.
+fn short(full_name: &str) -> &str {
+    full_name.rsplit_once('/').map_or(full_name, |(_, short)| short)
+}
+
+fn has(names: &[String], name: &str) -> bool {
+    names.iter().any(|other| other.eq_ignore_ascii_case(name))
+}
+
+fn unless_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
+    (!list.is_empty()).then_some(list)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simple_dns::Question;
+
+    /// Each member has the block at `at`, and two tasks, whose numbers are their addresses.
+    fn table() -> NetworkTable {
+        let member = |at: u32, network: &str, names: &[&str]| {
+            let seat = |slot: u32| Seat {
+                task: TaskNumber((at + 1 + slot).into()),
+                address: Address(at + 1 + slot),
+                runs: true,
+                names: vec![format!("{}-{slot}", names[0])],
+                ..Seat::default()
+            };
+            let networks = [(format!("shop/{network}"), names.iter().map(|name| (*name).to_owned()).collect())].into();
+            let seats = (1..=if at == 112 { 100 } else { 2 }).map(seat).collect();
+            (format!("shop/{}", names[0]), Member { blocks: vec![Address(at)], seats, networks, ..Member::default() })
+        };
+        let (mut web, mut db) = (member(16, "back", &["web"]), member(32, "back", &["db", "Store", "mail"]));
+        web.1.links = [("mail".into(), "shop/smtp".into()), ("gone".into(), "gone".into())].into();
+        (db.1.answers, db.1.has_one_task, db.1.is_internal) = (vec![Address(34)], true, true);
+        let others = [member(48, "back", &["cache", "store", "db"]), member(64, "out", &["smtp"]), member(80, "out", &["secret"])];
+        let members = others.into_iter().chain([web, db, member(112, "back", &["many"])]).collect();
+        NetworkTable { members, ..NetworkTable::default() }
+    }
+
+    fn ask(answers: &mut Answers, (task, way): (u64, Way), name: &str, kind: TYPE, is_udp: bool, now: Instant) -> Option<Vec<u8>> {
+        let (table, mut query) = (table(), Packet::new_query(7));
+        query.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
+        let asker = Asker::find(&table, way, |seat| seat.task.0 == task).expect("the task has a seat");
+        answers.answer(&asker, &query.build_bytes_vec().expect("a question"), is_udp, now)
+    }
+
+    const WEB: (u64, Way) = (18, Way::Packets);
+    const DB: (u64, Way) = (35, Way::Packets);
+
+    #[test]
+    fn a_task_finds_what_it_may_call() {
+        let (mut answers, now) = (Answers::default(), Instant::now());
+        for (asker, name, kind, expected) in [
+            (WEB, "dB", TYPE::A, "34"),
+            (WEB, "mail", TYPE::A, "65"),
+            (WEB, "gone", TYPE::A, ""),
+            (WEB, "store", TYPE::A, "34 49"),
+            (WEB, "web", TYPE::A, "17"),
+            (DB, "db", TYPE::A, "35"),
+            (WEB, "cache.shop_back", TYPE::A, "49"),
+            (WEB, "smtp-2", TYPE::A, "67"),
+            (WEB, "tasks.cache", TYPE::A, "50 51"),
+            ((18, Way::Proxy), "db", TYPE::A, "33"),
+            ((35, Way::Proxy), "db", TYPE::A, "35"),
+            (WEB, "secret", TYPE::A, "outside"),
+            (WEB, "secret-1", TYPE::A, "outside"),
+            (WEB, "secret.shop_out", TYPE::A, "outside"),
+            (WEB, "db", TYPE::MX, ""),
+            (WEB, "db.example.org", TYPE::AAAA, "outside"),
+            (WEB, "db", TYPE::AAAA, ""),
+            (WEB, "db.example.org", TYPE::AAAA, ""),
+            (WEB, "db.example.org", TYPE::A, "outside"),
+            (DB, "example.org", TYPE::A, "NameError"),
+            (WEB, "50.0.0.0.in-addr.arpa", TYPE::PTR, "cache-1"),
+            (WEB, "82.0.0.0.in-addr.arpa", TYPE::PTR, "NameError"),
+            (WEB, "1.2.0.192.in-addr.arpa", TYPE::PTR, "outside"),
+        ] {
+            let got = ask(&mut answers, asker, name, kind, true, now).map_or("outside".into(), |bytes| {
+                let reply = Packet::parse(&bytes).expect("an answer");
+                assert_eq!((reply.id(), reply.questions[0].qname.to_string()), (7, name.into()));
+                let mut records = Vec::from_iter(reply.answers.iter().map(|record| match &record.rdata {
+                    RData::A(a) => a.address.to_string(),
+                    RData::PTR(host) => host.0.to_string(),
+                    other => panic!("{other:?}"),
+                }));
+                records.sort();
+                if reply.rcode() == RCODE::NoError { records.join(" ") } else { format!("{:?}", reply.rcode()) }
+            });
+            assert_eq!(got, expected, "{name} {kind:?}");
+        }
+        assert_eq!(ask(&mut answers, WEB, "db.example.org", TYPE::AAAA, true, now + SEARCHES_FOR), None);
+    }
+
+    #[test]
+    fn a_long_answer_is_rotated_and_is_whole_only_over_tcp() {
+        let mut answers = Answers::default();
+        let [udp, tcp] =
+            [true, false].map(|is_udp| ask(&mut answers, WEB, "tasks.many", TYPE::A, is_udp, Instant::now()).expect("an answer"));
+        assert!((500..=512).contains(&udp.len()));
+        let [udp, tcp] = [&udp, &tcp].map(|bytes| Packet::parse(bytes).expect("an answer"));
+        assert!(udp.has_flags(PacketFlag::TRUNCATION) && !tcp.has_flags(PacketFlag::TRUNCATION) && tcp.answers.len() == 100);
+        assert_ne!(udp.answers[0], tcp.answers[0]);
+    }
+}

@@ -1,0 +1,166 @@
+//! Passes the questions of containers for outside names to other name servers, from the node's network.
+
+use super::answers::code_of;
+use crate::links::transport::carrier::within;
+use async_io::Timer;
+use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
+use rustix::net::{RecvFlags, recv};
+use simple_dns::RCODE;
+use smol::{Async, LocalExecutor};
+use std::{
+    cell::RefCell,
+    fs,
+    io::{self, ErrorKind},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpStream, UdpSocket},
+    os::unix::fs::MetadataExt,
+    time::Duration,
+};
+
+const FILE: &str = "/etc/resolv.conf";
+const PORT: u16 = 53;
+/// Docker's choice for a machine that names no server.
+const FALLBACK: [&str; 4] = ["8.8.8.8", "8.8.4.4", "2001:4860:4860::8888", "2001:4860:4860::8844"];
+/// Askers give up after 5 s.
+const PATIENCE: Duration = Duration::from_secs(4);
+/// After this long, the next server is asked too.
+const HEAD_START: Duration = Duration::from_secs(1);
+
+/// A file's inode, and the time of its last change.
+type Version = (u64, i64, i64);
+
+/// The servers of the node.
+#[derive(Default)]
+pub(in crate::links) struct Resolver(RefCell<(Option<Version>, Vec<SocketAddr>)>);
+
+impl Resolver {
+    /// The servers that a service has `chosen`, or else the node's.
+    pub(in crate::links) fn servers(&self, chosen: &[String]) -> Vec<SocketAddr> {
+        if !chosen.is_empty() {
+            return chosen.iter().filter_map(|server| address(server)).collect();
+        }
+        let (mut known, version) = (self.0.borrow_mut(), fs::metadata(FILE).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec())));
+        if known.0 != version || known.1.is_empty() {
+            match fs::read(FILE) {
+                // Keep the known servers. A lack of descriptors must not send private names to public servers.
+                Err(error) if error.kind() != ErrorKind::NotFound => log::debug!("cannot read {FILE}: {error}"),
+                text => *known = (version, servers_in(&String::from_utf8_lossy(&text.unwrap_or_default()))),
+            }
+        }
+        known.1.clone()
+    }
+}
+
+fn servers_in(text: &str) -> Vec<SocketAddr> {
+    let named =
+        text.lines().filter_map(|line| line.trim_start().strip_prefix("nameserver")?.trim_start().split([' ', '\t', '#', ';']).next());
+    let named: Vec<_> = named.filter_map(address).collect();
+    if named.is_empty() { FALLBACK.into_iter().filter_map(address).collect() } else { named }
+}
+
+fn address(server: &str) -> Option<SocketAddr> {
+    let Some((ip, interface)) = server.split_once('%') else { return Some(SocketAddr::new(server.parse().ok()?, PORT)) };
+    let by_name = || rustix::net::netdevice::name_to_index(std::os::unix::net::UnixDatagram::unbound().ok()?, interface).ok();
+    Some(SocketAddrV6::new(ip.parse().ok()?, PORT, 0, interface.parse().ok().or_else(by_name)?).into())
+}
+
+/// Asks one server after the other, and returns the first useful answer. A slow server may still answer while later ones are asked.
+pub(in crate::links) async fn ask(
+    executor: &LocalExecutor<'static>,
+    servers: &[SocketAddr],
+    question: &[u8],
+    is_udp: bool,
+) -> Option<Vec<u8>> {
+    let (answered, answers) = async_channel::bounded(1);
+    let (mut asking, mut failed, mut refusal) = (Vec::new(), 0, None);
+    let useful = async {
+        while failed < servers.len() {
+            if let Some(&server) = servers.get(asking.len()) {
+                let (answered, question) = (answered.clone(), question.to_vec());
+                asking.push(executor.spawn(async move { answered.send(ask_one(server, &question, is_udp).await).await }));
+            }
+            let late = async {
+                Timer::after(HEAD_START.min(PATIENCE / servers.len() as u32)).await;
+                None
+            };
+            let Some(answer) = async { answers.recv().await.ok() }.or(late).await else { continue };
+            match answer {
+                Ok(answer) if matches!(code_of(&answer, question), Some(RCODE::ServerFailure | RCODE::Refused)) => refusal = Some(answer),
+                Ok(answer) => return Ok(answer),
+                Err(error) => log::debug!("a name server does not answer: {error}"),
+            }
+            failed += 1;
+        }
+        Err(ErrorKind::NotFound.into())
+    };
+    within(PATIENCE, useful).await.ok().or(refusal)
+}
+
+async fn ask_one(server: SocketAddr, question: &[u8], is_udp: bool) -> io::Result<Vec<u8>> {
+    if !is_udp {
+        let stream = Async::<TcpStream>::connect(server).await?;
+        send(&stream, question).await?;
+        return receive(&stream, u16::MAX).await;
+    }
+    // Each question has a socket of its own, so that a forger must guess its port (RFC 5452, 9.2).
+    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = Async::<UdpSocket>::bind((any, 0))?;
+    socket.get_ref().connect(server)?;
+    socket.send(question).await?;
+    loop {
+        let (_, length) = socket.read_with(|socket| Ok(recv(socket, &mut [0; 0], RecvFlags::PEEK | RecvFlags::TRUNC)?)).await?;
+        let mut answer = vec![0; length];
+        socket.recv(&mut answer).await?;
+        if code_of(&answer, question).is_some() {
+            return Ok(answer);
+        }
+    }
+}
+
+/// Over TCP, its length precedes a message (RFC 1035, 4.2.2).
+pub(in crate::links) async fn send(mut stream: &Async<TcpStream>, message: &[u8]) -> io::Result<()> {
+    stream.write_all(&[&u16::try_from(message.len()).map_err(io::Error::other)?.to_be_bytes(), message].concat()).await
+}
+
+pub(in crate::links) async fn receive(mut stream: &Async<TcpStream>, bytes_max: u16) -> io::Result<Vec<u8>> {
+    let mut length = [0; 2];
+    stream.read_exact(&mut length).await?;
+    let length = Some(u16::from_be_bytes(length)).filter(|length| *length <= bytes_max).ok_or(ErrorKind::InvalidData)?;
+    let mut message = vec![0; length.into()];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_servers_of_the_file_count() {
+        let text =
+            "search lan\n#nameserver 192.0.2.9\nnameserver 127.0.0.53 # stub\nnameserver\tfe80::1%lo\nnameserver x\nnameserver ::1\n";
+        assert_eq!(format!("{:?}", servers_in(text)), "[127.0.0.53:53, [fe80::1%1]:53, [::1]:53]");
+        assert_eq!(servers_in("search lan").len(), FALLBACK.len());
+    }
+
+    #[test]
+    fn a_silent_and_a_failing_server_are_passed_over() {
+        let executor = LocalExecutor::new();
+        let server = |code: Option<u8>| {
+            let socket = Async::<UdpSocket>::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
+            let address = socket.get_ref().local_addr().expect("it is bound");
+            let serve = async move {
+                while let Ok((_, from)) = socket.recv_from(&mut [0; 12]).await {
+                    // The first answer is for another question.
+                    for (id, code) in [9, 7].into_iter().filter_map(|id| Some((id, code?))) {
+                        socket.send_to(&[0, id, 0x80, code, 0, 0, 0, 0, 0, 0, 0, 0], from).await.expect("it is sent");
+                    }
+                }
+            };
+            executor.spawn(serve).detach();
+            address
+        };
+        let (servers, question) = ([None, Some(2), Some(3)].map(server), [0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+        let code = |servers| code_of(&futures_lite::future::block_on(executor.run(ask(&executor, servers, &question, true)))?, &question);
+        assert_eq!([code(&servers), code(&servers[1..2]), code(&[])], [Some(RCODE::NameError), Some(RCODE::ServerFailure), None]);
+    }
+}

@@ -1,0 +1,134 @@
+//! The name server of containers. Its sockets are in the switch, where the source of a question tells which task asks. `answers` decides
+//! about the cluster's names, and `resolver` asks for the others.
+
+use super::{
+    dns::{
+        answers::{Asker, QUESTION_BYTES_MAX, Way, failure, is_question},
+        resolver,
+    },
+    proxy::listeners::accept_one,
+    state::Shared,
+    transport::carrier::within,
+};
+use crate::share::is_within_share;
+use disco_model::services::task::TaskNumber;
+use futures_lite::future::yield_now;
+use simple_dns::RCODE;
+use smol::Async;
+use std::{
+    collections::BTreeMap,
+    io::{self, ErrorKind},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    rc::{Rc, Weak},
+    time::{Duration, Instant},
+};
+
+/// How many questions may wait for outside servers, as with Docker, and how many TCP connections may be open.
+const WAITING_MAX: usize = 1024;
+const IDLE: Duration = Duration::from_secs(10);
+/// Questions wait in the socket during a burst, and while this process restarts.
+const SOCKET_BYTES: usize = 1 << 20;
+
+enum Decision {
+    Answer(Vec<u8>),
+    Ask(Vec<SocketAddr>),
+}
+
+/// Counts what each asker has under way.
+#[derive(Default)]
+struct Waiting(BTreeMap<IpAddr, Weak<()>>);
+
+impl Waiting {
+    /// The result counts until it is dropped. `None`: the asker has used up its share.
+    fn admit(&mut self, asker: IpAddr) -> Option<Rc<()>> {
+        self.0.retain(|_, own| own.strong_count() > 0);
+        let free = WAITING_MAX - self.0.values().map(Weak::strong_count).sum::<usize>();
+        let own = self.0.entry(asker).or_default();
+        is_within_share(own.strong_count(), free)
+            .then(|| own.upgrade().unwrap_or_default())
+            .inspect(|counted| *own = Rc::downgrade(counted))
+    }
+}
+
+pub(super) async fn serve_udp(shared: Rc<Shared>, socket: Async<UdpSocket>) {
+    if rustix::net::sockopt::socket_recv_buffer_size(&socket).is_ok_and(|bytes| bytes < SOCKET_BYTES) {
+        let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BYTES);
+    }
+    let (socket, mut waiting) = (Rc::new(socket), Waiting::default());
+    let receive = |socket: &UdpSocket| {
+        let buffer = &mut shared.buffers.borrow_mut().plain[..QUESTION_BYTES_MAX.into()];
+        socket.recv_from(buffer).map(|(length, from)| (buffer[..length].to_vec(), from))
+    };
+    loop {
+        yield_now().await;
+        let Some((question, from)) = socket.read_with(receive).await.ok().filter(|(message, _)| is_question(message)) else { continue };
+        // An asker repeats a question that gets no answer.
+        match decide(&shared, from.ip(), &question, true) {
+            Decision::Answer(answer) => drop(socket.get_ref().send_to(&answer, from)),
+            Decision::Ask(servers) => {
+                let Some(counted) = waiting.admit(from.ip()) else { continue };
+                // A socket that was replaced must close at once, or it would still get questions.
+                let (asking, socket) = (shared.clone(), Rc::downgrade(&socket));
+                let pass_on = async move {
+                    let answer = ask_outside(&asking, &servers, &question, true).await;
+                    drop((socket.upgrade().map(|socket| socket.get_ref().send_to(&answer, from)), counted));
+                };
+                shared.executor.spawn(pass_on).detach();
+            }
+        }
+    }
+}
+
+pub(super) async fn serve_tcp(shared: Rc<Shared>, listener: Async<TcpListener>) {
+    let mut waiting = Waiting::default();
+    loop {
+        let stream = accept_one(&listener).await;
+        if let Ok(from) = stream.get_ref().peer_addr()
+            && let Some(counted) = waiting.admit(from.ip())
+        {
+            shared.executor.spawn(serve_connection(shared.clone(), stream, from.ip(), counted)).detach();
+        }
+        yield_now().await;
+    }
+}
+
+async fn serve_connection(shared: Rc<Shared>, stream: Async<TcpStream>, from: IpAddr, _counted: Rc<()>) -> io::Result<()> {
+    stream.get_ref().set_nodelay(true)?;
+    loop {
+        let question = within(IDLE, resolver::receive(&stream, QUESTION_BYTES_MAX)).await?;
+        // A predecessor knows no names any more.
+        if !is_question(&question) || shared.setting().table.network.is_none() {
+            return Err(ErrorKind::InvalidData.into());
+        }
+        let answer = match decide(&shared, from, &question, false) {
+            Decision::Answer(answer) => answer,
+            Decision::Ask(servers) => ask_outside(&shared, &servers, &question, false).await,
+        };
+        within(IDLE, resolver::send(&stream, &answer)).await?;
+        yield_now().await;
+    }
+}
+
+/// Answers the relay of a container without root. `None`: the relay must ask an outside server.
+pub(super) fn answer_relay(shared: &Shared, task: TaskNumber, question: &[u8]) -> Option<Vec<u8>> {
+    let setting = shared.setting();
+    let asker = Asker::find(setting.table.network.as_ref()?, Way::Proxy, |seat| seat.task == task && seat.node == setting.node)?;
+    shared.answers.borrow_mut().answer(&asker, question, false, Instant::now())
+}
+
+fn decide(shared: &Shared, from: IpAddr, question: &[u8], is_udp: bool) -> Decision {
+    let way = if shared.switch.has_tun() { Way::Packets } else { Way::Proxy };
+    // A new task may ask before this process has read that the runner has applied its table.
+    let settings = [shared.switch.applied(), shared.setting()];
+    let asker = settings.iter().find_map(|setting| {
+        Asker::find(setting.table.network.as_ref()?, way, |seat| seat.address.ip() == from && seat.node == setting.node)
+    });
+    match asker.as_ref().and_then(|asker| shared.answers.borrow_mut().answer(asker, question, is_udp, Instant::now())) {
+        Some(answer) => Decision::Answer(answer),
+        None => Decision::Ask(shared.resolver.servers(asker.map_or(&[], |asker| &asker.member.name_servers))),
+    }
+}
+
+async fn ask_outside(shared: &Shared, servers: &[SocketAddr], question: &[u8], is_udp: bool) -> Vec<u8> {
+    resolver::ask(&shared.executor, servers, question, is_udp).await.unwrap_or_else(|| failure(question, RCODE::ServerFailure))
+}

@@ -1,0 +1,358 @@
+//! The receiving end of a link (a link lets one service connect to another). This module connects to a task of this node on behalf of a
+//! caller. A caller on another node arrives over a carrier, which is a reusable TLS connection between two nodes.
+
+use super::{join, routing};
+use crate::{
+    lifecycle::runner,
+    links::{
+        demand::Purpose,
+        messages::{Kind, ONLY_WAKE, Open},
+        sleepers::{Use, WAKES_WITHIN},
+        state::{KEPT_FOR, Shared},
+        transport::{
+            carrier::{CONNECT, Carrier, OPENED, resolve, within, without_delay},
+            relay,
+        },
+    },
+};
+use disco_model::{
+    base::{codec, ids::NodeId},
+    network::{
+        link::LinkTable,
+        switch::INGRESS_HOPS,
+        table::{Address, NetworkTable},
+    },
+    services::{
+        docker::ContainerAddress,
+        runner::{LinkAnswer, LinkRequest},
+        task::TaskNumber,
+    },
+};
+use disco_os::{own_address::nearest_own, syscall};
+use futures_lite::FutureExt;
+use rustix::{
+    io::Errno,
+    net::{self, AddressFamily, SocketFlags, SocketType, sockopt},
+};
+use smol::Async;
+use std::{
+    io::{self, ErrorKind},
+    net::{IpAddr, SocketAddr, TcpStream},
+    os::fd::OwnedFd,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+/// How long to keep an unused carrier. The other node's time limit is shorter, so that node never sends a request on a carrier that this
+/// node has closed.
+const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
+
+/// Serves a carrier that another node has opened, until that node closes it.
+///
+/// # Errors
+/// The carrier is broken. This is normal when a node or a task ends.
+pub(in crate::links) async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<()> {
+    // Box the futures of the short-lived steps, so that their memory is freed while the connection stays open.
+    let carrier = Box::pin(Carrier::accept(&shared.keys, socket)).await?;
+    let first = within(UNUSED, carrier.next(&shared.buffers)).await?;
+    match first {
+        (Kind::Offer, _) => {
+            shared.take_offer(carrier);
+            Ok(())
+        }
+        (kind @ (Kind::Through | Kind::LaneThrough), node) => {
+            Box::pin(join::serve(&shared, carrier, &node, kind == Kind::LaneThrough)).await
+        }
+        _ => answer(&shared, carrier, first).await,
+    }
+}
+
+/// Connects the other node to tasks of this node, until the other node closes the carrier. `message`: the first message that arrived on the
+/// carrier.
+///
+/// # Errors
+/// As [`serve`].
+pub(in crate::links) async fn answer(shared: &Rc<Shared>, carrier: Carrier, mut message: (Kind, Vec<u8>)) -> io::Result<()> {
+    loop {
+        let open = match message {
+            (Kind::Open, open) => open,
+            (Kind::Lane, number) => return Box::pin(routing::serve(shared, carrier, &number)).await,
+            _ => return Err(ErrorKind::InvalidData.into()),
+        };
+        let open: Open = codec::decode(&open).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
+        let connected = async {
+            if !may_connect(&shared.setting().table, carrier.node, &open) {
+                return Err(io::Error::other(format!(
+                    "the calling node has no task of `{}` that may call `{}`",
+                    open.service, open.target
+                )));
+            }
+            if open.port == ONLY_WAKE {
+                return if is_sleeper(shared, &open) { wake(shared, open.task, Purpose::Request).await.map(|_| None) } else { Ok(None) };
+            }
+            Ok(Some((shared.places.take(&open.service, &open.target)?, connect(shared, &open).await?)))
+        };
+        let connected = Box::pin(while_waking(shared, &carrier, open.task, Box::pin(connected))).await?;
+        match connected {
+            Ok(None) => carrier.tell(&shared.buffers, Kind::Opened, &[]).await?,
+            Ok(Some((_place, (task, _use)))) => {
+                carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
+                let relayed = relay::over_carrier(&shared.buffers, &task, &carrier).await;
+                if relayed.is_err() {
+                    let _ = sockopt::set_socket_linger(&task, Some(Duration::ZERO));
+                }
+                relayed?;
+            }
+            Err(error) => {
+                let kind = if error.kind() == ErrorKind::QuotaExceeded { Kind::Full } else { Kind::Refused };
+                carrier.tell(&shared.buffers, kind, error.to_string().as_bytes()).await?;
+            }
+        }
+        message = within(UNUSED, carrier.next(&shared.buffers)).await?;
+    }
+}
+
+fn is_sleeper(shared: &Shared, open: &Open) -> bool {
+    shared.setting().table.sleepers.get(&open.task).is_some_and(|sleeper| sleeper.service == open.target)
+}
+
+/// Awaits `work`. If the task is one that sleeps, tells the other node meanwhile that this one is still there.
+async fn while_waking<T>(shared: &Shared, carrier: &Carrier, task: TaskNumber, mut work: impl Future<Output = T> + Unpin) -> io::Result<T> {
+    while shared.setting().table.sleepers.contains_key(&task) {
+        let late = async {
+            async_io::Timer::after(OPENED / 3).await;
+            None
+        };
+        match async { Some((&mut work).await) }.or(late).await {
+            Some(done) => return Ok(done),
+            None => carrier.tell(&shared.buffers, Kind::Waking, &[]).await?,
+        }
+    }
+    Ok(work.await)
+}
+
+/// Waits until a task of this node is awake and listens. `None`: it never sleeps.
+pub(in crate::links) async fn wake(shared: &Shared, task: TaskNumber, purpose: Purpose) -> io::Result<Option<Use>> {
+    let setting = shared.setting();
+    let Some((sleeper, used)) = setting.table.sleepers.get(&task).zip(shared.sleepers.begin_use(task, purpose)) else { return Ok(None) };
+    let (begun, target) = (Instant::now(), sleeper.service.clone());
+    let wake = async {
+        let has_slept = used.until_awake(None).await? >= begun;
+        match sleeper.port.filter(|_| has_slept) {
+            Some(port) if sleeper.is_container => used.until_awake(Some(port)).await.map(drop),
+            // Only a connection shows whether a program in the node's network listens.
+            Some(port) => {
+                let open = Open { service: target.clone(), target, task, port, for_ingress: false, is_request: false };
+                used.connect(port, async || connect_now(shared, &open).await).await.map(drop)
+            }
+            None => Ok(()),
+        }
+    };
+    within(WAKES_WITHIN, wake).await?;
+    Ok(Some(used))
+}
+
+/// Like `connect_now`, but wakes a sleeping task first. The task stays awake as long as the `Use` exists.
+pub(in crate::links) async fn connect(shared: &Shared, open: &Open) -> io::Result<(Async<TcpStream>, Option<Use>)> {
+    match is_sleeper(shared, open).then(|| shared.sleepers.begin_use(open.task, Purpose::Request)).flatten() {
+        // Nothing says that it will ever listen there, so the caller waits only for the ports that it is known to have.
+        Some(used) if !shared.setting().table.ports_of(&open.target).any(|port| port == open.port) => {
+            let first = shared.setting().table.ports_of(&open.target).next();
+            used.until_awake(first).await?;
+            Ok((connect_now(shared, open).await?, Some(used)))
+        }
+        Some(used) => {
+            let socket = Box::pin(used.connect(open.port, async || connect_now(shared, open).await)).await?;
+            Ok((socket, Some(used)))
+        }
+        None => Ok((connect_now(shared, open).await?, None)),
+    }
+}
+
+/// A node may connect only on behalf of its own tasks, and only if their service may call the target. So a compromised node can reach only
+/// the services that its tasks may reach.
+fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
+    let declared = table.callers.iter().find(|caller| caller.service == open.service && caller.target == open.target);
+    let is_public = || table.targets.get(&open.target).is_some_and(|target| target.public_ports.contains(&open.port));
+    let is_member = |network: &NetworkTable| {
+        network.allows(&open.service, &open.target) && network.members[&open.service].seats.iter().any(|seat| seat.node == node)
+    };
+    table.network.as_ref().is_some_and(is_member)
+        || declared.is_some_and(|caller| if caller.service.is_empty() { is_public() } else { caller.nodes.contains(&node) })
+}
+
+/// Connects to a task of this node. The connection's source address is never 127.0.0.1, because many databases accept connections from that
+/// address without a password.
+///
+/// # Errors
+/// The task does not run here, or does not listen on the port.
+async fn connect_now(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream>> {
+    let setting = shared.setting();
+    let endpoints = setting.table.targets.get(&open.target).into_iter().flat_map(|target| &target.endpoints);
+    let endpoint = endpoints.into_iter().find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);
+    let missing = || io::Error::new(ErrorKind::NotFound, "the task is not accepting connections");
+    let endpoint = endpoint.ok_or_else(missing)?;
+    let unseen = (endpoint.own_network && is_sleeper(shared, open)).then_some(open.port);
+    let port = endpoint.ports.get(&open.port).copied().or(unseen).ok_or_else(missing)?;
+    if let Some(address) = endpoint.routed {
+        return dial_in_switch(shared, address, port, open).await;
+    }
+    let port = if let Some(name) = setting.table.targets.get(&open.target).and_then(|target| target.container.as_ref()) {
+        match setting.table.containers.get(name).and_then(Option::as_ref) {
+            Some(ContainerAddress::Node) => port,
+            Some(ContainerAddress::Ip(ip)) => {
+                return within(CONNECT, dial_container(SocketAddr::new(ip.parse().map_err(io::Error::other)?, port))).await;
+            }
+            None => return Err(io::Error::new(ErrorKind::ConnectionRefused, "Docker lists no address for it")),
+        }
+    } else if endpoint.own_network {
+        let find = || runner::ask(&shared.runner, LinkRequest::Find { task: open.task });
+        match once_more_if_dropped(find).await? {
+            (LinkAnswer::Address(address), _) => {
+                let address: IpAddr = address.parse().map_err(io::Error::other)?;
+                return within(CONNECT, dial_container(SocketAddr::new(address, port))).await;
+            }
+            (LinkAnswer::InSwitch(address), _) => return dial_in_switch(shared, address, port, open).await,
+            (LinkAnswer::Ports(ports), _) => *ports.get(&port).ok_or_else(missing)?,
+            _ => return Err(missing()),
+        }
+    } else {
+        shared.sleepers.port_on_node(open.task, open.port).unwrap_or(port)
+    };
+    let mut last = missing();
+    // Behind NAT, the node's address is on none of its interfaces, and the router's firewall would drop the call.
+    for own in resolve(&setting.host, port).await?.iter().filter_map(|address| nearest_own(address.ip())) {
+        match within(CONNECT, dial_from_own_address(SocketAddr::new(own, port))).await {
+            Ok(socket) => return Ok(socket),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
+}
+
+/// Connects to an address of this machine, and uses the same address as the source. For a loopback address, which each node of the provider
+/// `local` has, the kernel would otherwise choose 127.0.0.1.
+async fn dial_from_own_address(address: SocketAddr) -> io::Result<Async<TcpStream>> {
+    dial_with(address, |socket| Ok(net::bind(socket, &SocketAddr::new(address.ip(), 0))?)).await
+}
+
+/// Connects to a container of this node. If the container has just ended, the node has no route to its address any more. The kernel would
+/// then send the packets to the default gateway, where they could reach another machine with the same address. So this socket is set to use
+/// no gateway.
+async fn dial_container(address: SocketAddr) -> io::Result<Async<TcpStream>> {
+    dial_with(address, |socket| syscall::avoid_gateways(socket)).await
+}
+
+/// Connects to `address`. Calls `prepare` on the socket before connecting.
+async fn dial_with(address: SocketAddr, prepare: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::Result<Async<TcpStream>> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    prepare(&socket)?;
+    connect_socket(socket, address).await
+}
+
+/// Connects from inside the switch. A socket `for_ingress` reaches public ports only, so the ingress may have it.
+///
+/// # Errors
+/// The runner gives no socket, or the task does not answer.
+pub(super) async fn dial_in_switch(shared: &Shared, address: Address, port: u16, open: &Open) -> io::Result<Async<TcpStream>> {
+    let socket = || shared.switch.socket(&shared.runner, open.for_ingress);
+    // It is not the called node's fault if the runner is slow, so this error must not be `TimedOut`.
+    let socket = within(OPENED, once_more_if_dropped(socket)).await.map_err(io::Error::other)?;
+    if open.is_request {
+        sockopt::set_ip_ttl(&socket, INGRESS_HOPS.into())?;
+    }
+    within(CONNECT, connect_socket(socket, (address.ip(), port).into())).await
+}
+
+/// The runner drops its connections when it changes its program.
+async fn once_more_if_dropped<T, F: Future<Output = io::Result<T>>>(ask: impl Fn() -> F) -> io::Result<T> {
+    match ask().await {
+        Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => ask().await,
+        answer => answer,
+    }
+}
+
+async fn connect_socket(socket: OwnedFd, address: SocketAddr) -> io::Result<Async<TcpStream>> {
+    match net::connect(&socket, &address) {
+        Ok(()) | Err(Errno::INPROGRESS) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let stream = Async::new_nonblocking(TcpStream::from(socket))?;
+    stream.writable().await?;
+    match stream.get_ref().take_error()? {
+        None => without_delay(stream),
+        Some(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::links::transport::carrier::dial;
+    use disco_model::network::{
+        link::{Caller, Target},
+        table::{Member, Seat},
+    };
+    use futures_lite::future::block_on;
+    use std::net::TcpListener;
+
+    #[test]
+    fn connections_to_containers_use_no_gateway() {
+        let here = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let own = here.local_addr().expect("it is bound");
+        assert!(block_on(dial_container(own)).is_ok());
+        let elsewhere = "203.0.113.9:80".parse().expect("an address");
+        let refused = block_on(dial_container(elsewhere)).expect_err("no interface of this machine has this network");
+        assert_eq!(refused.kind(), ErrorKind::NetworkUnreachable);
+    }
+
+    #[test]
+    fn no_connection_to_a_task_holds_back_small_pieces() {
+        let task = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let at = task.local_addr().expect("it is bound");
+        for connection in [block_on(dial_container(at)), block_on(dial_from_own_address(at)), block_on(dial(&at.to_string()))] {
+            assert!(connection.expect("the task listens").get_ref().nodelay().expect("it is a TCP socket"));
+        }
+    }
+
+    #[test]
+    fn a_task_on_a_node_with_a_loopback_address_sees_that_address() {
+        let task = TcpListener::bind("127.9.8.7:0").expect("a free port");
+        let own = task.local_addr().expect("it is bound");
+        let _connection = block_on(dial_from_own_address(own)).expect("the task listens");
+        assert_eq!(task.accept().expect("a connection waits").1.ip(), own.ip());
+    }
+
+    #[test]
+    fn a_node_can_connect_only_for_services_that_it_runs_and_that_declare_the_link() {
+        let caller = |service: &str, target: &str, nodes: &[u64]| Caller {
+            service: service.into(),
+            target: target.into(),
+            nodes: nodes.iter().copied().map(NodeId).collect(),
+        };
+        let page = Target { public_ports: vec![80], ..Target::default() };
+        let member = |node, network: &str| Member {
+            seats: vec![Seat { node: NodeId(node), ..Seat::default() }],
+            networks: [(network.into(), vec![])].into(),
+            ..Member::default()
+        };
+        let members = [("api".into(), member(5, "back")), ("db".into(), member(1, "back")), ("ads".into(), member(5, "front"))].into();
+        let table = LinkTable {
+            network: Some(NetworkTable { members, ..NetworkTable::default() }),
+            callers: vec![caller("web", "db", &[2, 3]), caller("", "page", &[])],
+            targets: [("page".to_owned(), page), ("db".to_owned(), Target::default())].into(),
+            ..LinkTable::default()
+        };
+        let may = |node, service: &str, target: &str, port| {
+            let open =
+                Open { service: service.into(), target: target.into(), task: TaskNumber(1), port, for_ingress: false, is_request: false };
+            may_connect(&table, NodeId(node), &open)
+        };
+        assert!(may(2, "web", "db", 5432) && may(3, "web", "db", 1));
+        assert!(may(5, "api", "db", 1) && !may(2, "api", "db", 1) && !may(5, "ads", "db", 1), "a common network counts as a link");
+        assert!(!may(4, "web", "db", 5432), "node 4 runs no task of web");
+        assert!(!may(2, "other", "db", 5432) && !may(2, "web", "page", 80), "these links are not declared");
+        assert!(may(9, "", "page", 80) && !may(9, "", "page", 22) && !may(9, "", "db", 5432), "visitors may reach only public ports");
+    }
+}

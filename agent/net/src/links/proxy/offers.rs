@@ -1,0 +1,82 @@
+//! Lets other nodes reach the tasks of this node even though this node accepts no incoming connections, for example because it is behind a
+//! NAT router.
+//!
+//! Traffic between two nodes travels over a carrier, a TLS connection that the calling node normally opens. Here, this node opens the
+//! carrier in advance and offers it to the other node. The other node stores the carrier and uses it for its next connection to this node.
+//! As soon as the carrier is used, this node offers a new one.
+
+use super::exit;
+use crate::links::{
+    messages::Kind,
+    state::{KEPT_FOR, Shared},
+    transport::carrier::{Carrier, OPENED, within},
+};
+use disco_model::base::ids::NodeId;
+use smol::Task;
+use std::{
+    collections::BTreeMap,
+    io::{self, ErrorKind},
+    rc::Rc,
+    time::Duration,
+};
+
+/// The wait after a failure.
+const AGAIN: Duration = Duration::from_secs(1);
+/// An unused offer is replaced after this time, shortly before the other node would close the carrier.
+const RENEWED: Duration = KEPT_FOR.saturating_sub(Duration::from_secs(10));
+
+/// The async tasks that offer carriers, one for each node and address.
+#[derive(Default)]
+pub(crate) struct Offers(BTreeMap<(NodeId, String), Task<()>>);
+
+impl Offers {
+    /// Offers carriers to the nodes in the table, and to no others.
+    pub(in crate::links) fn follow(&mut self, shared: &Rc<Shared>) {
+        let setting = shared.setting();
+        self.0.retain(|(node, address), _| setting.table.calls.get(node) == Some(address));
+        for (node, address) in &setting.table.calls {
+            let start = || shared.executor.spawn(keep_offering(shared.clone(), *node, address.clone()));
+            self.0.entry((*node, address.clone())).or_insert_with(start);
+        }
+    }
+}
+
+async fn keep_offering(shared: Rc<Shared>, node: NodeId, address: String) {
+    loop {
+        match offer(&shared, node, &address).await {
+            Ok((carrier, first)) => {
+                let serving = shared.clone();
+                // A broken carrier is normal when the other node or a task ends.
+                let serve = async move {
+                    match first {
+                        (Kind::Join, _) => follow(&serving, carrier).await,
+                        _ => exit::answer(&serving, carrier, first).await,
+                    }
+                };
+                shared.executor.spawn(async move { drop(serve.await) }).detach();
+            }
+            Err(error) if error.kind() == ErrorKind::TimedOut => {}
+            Err(error) => {
+                log::debug!("cannot offer a connection to {address}: {error}");
+                async_io::Timer::after(AGAIN).await;
+            }
+        }
+    }
+}
+
+/// Offers a new carrier and waits until the other node uses it. Returns the first message.
+async fn offer(shared: &Shared, node: NodeId, address: &str) -> io::Result<(Carrier, (Kind, Vec<u8>))> {
+    let carrier = Carrier::connect(&shared.keys, node, address).await?;
+    carrier.tell(&shared.buffers, Kind::Offer, &[]).await?;
+    let first = within(RENEWED, carrier.next(&shared.buffers)).await?;
+    Ok((carrier, first))
+}
+
+/// Handles a `Join` message: the other end has connected this carrier to a third node. Like this node, the third node accepts no incoming
+/// connections. Starts a new TLS session with the third node and serves that session. See the module `join`.
+async fn follow(shared: &Rc<Shared>, carrier: Carrier) -> io::Result<()> {
+    carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
+    let carrier = Carrier::answer(&shared.keys, carrier.into_socket()?).await?;
+    let first = within(OPENED, carrier.next(&shared.buffers)).await?;
+    exit::answer(shared, carrier, first).await
+}

@@ -1,0 +1,155 @@
+//! The public ports that this node holds for tasks: those of tasks on other nodes, and the IPv6 side of all containers' ports.
+//!
+//! If another program has a port, the leader hears of it and takes the port out of the table.
+
+use super::listeners::{ACCEPT_AGAIN, accept_all, bind};
+use crate::{lifecycle::runner, links::state::Shared, share};
+use disco_model::{
+    network::link::{PortInUse, PublishedPort},
+    services::runner::{LinkAnswer, LinkRequest},
+};
+use disco_os::{datagrams, helpers, own_address::own_address};
+use rustix::{
+    io::Errno,
+    net::{SocketType, sockopt},
+};
+use smol::{Async, Task};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+/// The runner reads all of /proc to find a port's holder.
+const ASKS_EVERY: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+pub(in crate::links) struct PublicPorts {
+    /// The node's host, and its address on this machine.
+    own: Option<(String, IpAddr)>,
+    /// For each port that has failed, also only for IPv6: when the runner was asked, and the other program that has it.
+    holders: BTreeMap<(PublishedPort, bool), (Instant, Option<String>)>,
+}
+
+impl PublicPorts {
+    /// Opens the ports that are missing. Returns whether one has failed.
+    pub(in crate::links) async fn follow(&mut self, shared: &Rc<Shared>) -> bool {
+        let (setting, mut closed, mut failed) = (shared.setting(), BTreeMap::new(), Vec::new());
+        let table = &setting.table;
+        let has_ports = table.all_published().chain(&table.published_6).chain(&table.awaited).next().is_some();
+        let at = if has_ports { self.usual_address(&setting.host).await } else { Ipv4Addr::UNSPECIFIED.into() };
+        let adds_ipv6 = at == Ipv4Addr::UNSPECIFIED;
+        let over_ipv6 = table.published_6.iter().filter(|_| adds_ipv6).map(|port| (port, true));
+        for (port, only_ipv6) in table.all_published().map(|port| (port, false)).chain(over_ipv6) {
+            let open = if only_ipv6 { &shared.published_6 } else { &shared.published };
+            let address = if only_ipv6 { Some(Ipv6Addr::UNSPECIFIED.into()) } else { address_of(port, at) };
+            let Some(address) = address.filter(|_| !open.borrow().contains_key(port)) else { continue };
+            match Box::pin(publish(shared, port, address, only_ipv6)).await {
+                Ok(holding) => {
+                    open.borrow_mut().insert(port.clone(), (address, holding));
+                    // A newer table may have arrived meanwhile.
+                    shared.close_unwanted_ports();
+                    shared.switch.has_changed();
+                }
+                Err(error) if (only_ipv6 || port.at.is_some()) && is_foreign_address(&error) => {}
+                Err(error) => {
+                    let why = format!("cannot open the public port {}: {error}", port.public);
+                    shared.facts.borrow_mut().failed("", &port.target, &why, true);
+                    let since = shared.closed_ports.borrow().get(&why).copied().unwrap_or_else(Instant::now);
+                    closed.insert(why, since);
+                    failed.push((port, only_ipv6, address));
+                }
+            }
+        }
+        shared.closed_ports.replace(closed);
+        let of_task = |port: &PublishedPort| port.as_declared().address().unwrap_or(at);
+        failed.extend(table.awaited.iter().map(|port| (port, false, of_task(port))));
+        let in_use = Box::pin(self.find_holders(shared, &failed)).await;
+        if shared.ports_in_use.replace(in_use) != *shared.ports_in_use.borrow() {
+            shared.tell_limits();
+        }
+        !shared.closed_ports.borrow().is_empty()
+    }
+
+    /// Where a public port without `at` is open. For a node with an IPv6 address that is `::`, which takes IPv4 too. A node with a loopback
+    /// address listens only there, because several such nodes share a machine.
+    async fn usual_address(&mut self, host: &str) -> IpAddr {
+        let own = match self.own.take().filter(|(known, _)| known == host) {
+            Some((_, own)) => own,
+            None => {
+                let name = host.to_owned();
+                helpers::unblock(move || own_address(&name)).await
+            }
+        };
+        self.own = Some((host.to_owned(), own));
+        match own {
+            own if own.is_loopback() => own,
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        }
+    }
+
+    async fn find_holders(&mut self, shared: &Shared, failed: &[(&PublishedPort, bool, IpAddr)]) -> Vec<PortInUse> {
+        let (mut known, mut in_use) = (std::mem::take(&mut self.holders), Vec::new());
+        for (port, only_ipv6, address) in failed {
+            let (key, only_ipv6) = (((*port).clone(), *only_ipv6), *only_ipv6);
+            let (asked, holder) = match known.remove(&key).filter(|(asked, _)| asked.elapsed() < ASKS_EVERY) {
+                Some(recent) => recent,
+                None => {
+                    let request = LinkRequest::Holder { address: SocketAddr::new(*address, port.public).to_string(), udp: port.udp };
+                    let answer = runner::ask(&shared.runner, request).await;
+                    (Instant::now(), if let Ok((LinkAnswer::Holder(holder), _)) = answer { Some(holder) } else { None })
+                }
+            };
+            in_use.extend(holder.clone().map(|holder| PortInUse { port: key.0.clone(), only_ipv6, holder }));
+            self.holders.insert(key, (asked, holder));
+        }
+        in_use
+    }
+}
+
+/// Whether bind(2) has failed because the address is that of another machine, or the kernel has no IPv6.
+pub(in crate::links) fn is_foreign_address(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::ADDRNOTAVAIL | Errno::AFNOSUPPORT))
+}
+
+/// `None`: the port is not for this node.
+fn address_of(port: &PublishedPort, usual: IpAddr) -> Option<IpAddr> {
+    match &port.at {
+        None => Some(usual),
+        // Such nodes share a machine, and the one with the task needs the port.
+        Some(_) if usual.is_loopback() => None,
+        Some(at) => at.trim_matches(['[', ']']).parse().ok(),
+    }
+}
+
+/// Returns the async task that holds the socket.
+async fn publish(shared: &Rc<Shared>, port: &PublishedPort, at: IpAddr, only_ipv6: bool) -> io::Result<Task<()>> {
+    let (address, serving, port) = (SocketAddr::new(at, port.public), shared.clone(), port.clone());
+    if !port.udp {
+        let socket = bind(shared, address, SocketType::STREAM, only_ipv6).await?;
+        return Ok(shared.executor.spawn(accept_all(serving, socket, String::new(), port.target, port.port)));
+    }
+    let socket = bind(shared, address, SocketType::DGRAM, only_ipv6).await?;
+    if !only_ipv6 {
+        return Ok(shared.executor.spawn(report_datagrams(serving, socket, port)));
+    }
+    // The kernel leads the same port of IPv4 to a task. Each sender takes a descriptor.
+    let (to, senders_max) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port.public)), share::files() as usize / 8);
+    Ok(shared.executor.spawn(async move { datagrams::pass_on(socket, |_| Some(to), senders_max, &serving.executor).await }))
+}
+
+/// Holds a UDP port. The kernel forwards its datagrams before they reach this socket, so those that arrive here are lost.
+async fn report_datagrams(shared: Rc<Shared>, socket: Rc<Async<UdpSocket>>, port: PublishedPort) {
+    let _ = sockopt::set_socket_recv_buffer_size(&socket, 0);
+    loop {
+        if socket.recv_from(&mut [0]).await.is_ok() {
+            let why =
+                format!("a datagram to port {} was lost: only IPv4 is passed on, between nodes with root and a TUN device", port.public);
+            shared.facts.borrow_mut().failed("", &port.target, &why, false);
+        }
+        async_io::Timer::after(ACCEPT_AGAIN).await;
+    }
+}

@@ -1,0 +1,305 @@
+//! Moves packets between the switch's TUN device and the lanes to other nodes, and opens these lanes when packets need them.
+//!
+//! A node turns a carrier into a lane with the message `Lane`. The other node agrees with an empty packet, or closes the carrier.
+
+use super::join;
+use crate::links::{
+    messages::{Kind, Setting},
+    state::{Shared, TABLES_DIFFER},
+    switch::Held,
+    transport::{
+        carrier::{Carrier, OPENED, within},
+        lanes::{LANES, Lane, Lanes},
+        packets,
+        packets::{Head, LENGTH_BYTES, Owners, PACKET_BYTES_MAX},
+    },
+};
+use async_io::Timer;
+use disco_model::base::ids::NodeId;
+use futures_lite::{FutureExt, future::yield_now};
+use smol::{Async, lock::OnceCell};
+use std::{
+    cell::RefMut,
+    fs::File,
+    io::{self, ErrorKind, Read, Write},
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+/// Room for the largest packet twice: as it is, and encrypted.
+const BUFFER_BYTES: usize = 2 * PACKET_BYTES_MAX + 4096;
+/// After reading this much from the device, let other work have its turn. A packet counts as at least `PACKET_COST` bytes.
+const BYTES_IN_A_ROW: usize = 256 * 1024;
+const PACKET_COST: usize = 1024;
+/// How much may wait for the next table, from each node.
+const HELD_BYTES_MAX: usize = 128 * 1024;
+/// The pause after a lane did not open: if it was the first one, and if others are open.
+const AGAIN: Duration = Duration::from_millis(250);
+const AGAIN_BESIDE_OTHERS: Duration = Duration::from_secs(5);
+const LOOK: Duration = Duration::from_millis(20);
+
+/// Routes by this table from now on.
+pub(in crate::links) fn follow(shared: &Rc<Shared>, setting: Rc<Setting>) {
+    let (switch, network) = (&shared.switch, setting.table.network.as_ref());
+    if !Rc::ptr_eq(&switch.applied.replace(setting.clone()), &setting) {
+        switch.owners.replace(network.map(|network| Owners::new(setting.node, network)).unwrap_or_default());
+    }
+    switch.lanes.borrow_mut().retain(|node, _| address_of(shared, *node).is_some());
+    for held in switch.held.take().into_iter().filter(|held| held.since.elapsed() < TABLES_DIFFER) {
+        let mut batches = Vec::new();
+        let is_done = match held.sender {
+            Some(sender) => try_deliver(shared, sender, &held.bytes),
+            None => try_send(shared, &held.bytes, &mut buffer(shared), &mut batches),
+        };
+        batches.iter().for_each(|lane| lane.send_batch(&mut buffer(shared)));
+        if !is_done {
+            switch.held.borrow_mut().push(held);
+        }
+    }
+    reopen(shared);
+}
+
+/// Call this every few seconds.
+pub(in crate::links) fn rest(shared: &Rc<Shared>) {
+    let (switch, here) = (&shared.switch, shared.setting().node);
+    switch.buffer.take();
+    switch.held.borrow_mut().retain(|held| held.since.elapsed() < TABLES_DIFFER);
+    switch.held.borrow_mut().shrink_to_fit();
+    // If both nodes closed lanes, each might close the one that the other keeps.
+    switch.lanes.borrow_mut().iter_mut().for_each(|(node, lanes)| lanes.rest(here < *node));
+    reopen(shared);
+}
+
+/// Seeks a lane to the peers that have been used. Also to the lost ones, to learn whether their tasks can still be reached.
+fn reopen(shared: &Rc<Shared>) {
+    let setting = shared.switch.applied();
+    let mut all = shared.switch.lanes.borrow_mut();
+    for (node, peer) in setting.table.network.iter().filter(|_| shared.switch.has_tun()).flat_map(|network| &network.peers) {
+        if all.get(node).map_or(peer.is_lost, |lanes| !lanes.is_open()) {
+            begin_to_open(shared, *node, all.entry(*node).or_default(), 0);
+        }
+    }
+}
+
+/// Where the daemon of a node listens. `None`: no lane may lead there.
+fn address_of(shared: &Shared, node: NodeId) -> Option<String> {
+    shared.switch.applied().table.network.as_ref()?.peers.get(&node).filter(|_| shared.switch.has_tun()).map(|peer| peer.at.clone())
+}
+
+fn buffer(shared: &Shared) -> RefMut<'_, Vec<u8>> {
+    let mut buffer = shared.switch.buffer.borrow_mut();
+    if buffer.is_empty() {
+        *buffer = vec![0; BUFFER_BYTES];
+    }
+    buffer
+}
+
+/// Sends the packets that the switch routes to other nodes, until the device is gone.
+pub(in crate::links) async fn send_all(shared: Rc<Shared>, tun: Rc<Async<File>>) {
+    let mut batches = Vec::new();
+    loop {
+        match tun.read_with(|tun| send_some(&shared, tun, &mut batches)).await {
+            Ok(()) => yield_now().await,
+            Err(error) => return log::warn!("cannot read the packets for other nodes: {error}"),
+        }
+    }
+}
+
+fn send_some(shared: &Rc<Shared>, mut tun: &File, batches: &mut Vec<Rc<Lane>>) -> io::Result<()> {
+    let mut buffer = buffer(shared);
+    let (plain, sealed) = buffer.split_at_mut(LENGTH_BYTES + PACKET_BYTES_MAX);
+    let (mut cost, mut read) = (0, Ok(()));
+    while cost < BYTES_IN_A_ROW && read.is_ok() {
+        cost += PACKET_COST;
+        match tun.read(&mut plain[LENGTH_BYTES..]) {
+            Ok(length) => {
+                cost += length;
+                plain[..LENGTH_BYTES].copy_from_slice(&(length as u32).to_le_bytes());
+                if let Some(framed) = plain.get(..LENGTH_BYTES + length)
+                    && !try_send(shared, framed, sealed, batches)
+                {
+                    hold(shared, None, framed);
+                }
+            }
+            // The kernel has dropped a packet that it cannot describe in the header.
+            Err(error) if error.kind() == ErrorKind::InvalidInput => {}
+            Err(error) => read = Err(error),
+        }
+    }
+    batches.drain(..).for_each(|lane| lane.send_batch(sealed));
+    read
+}
+
+/// False: the table has no other node for the packet. Adds the lane to `batches` if it needs `send_batch`.
+fn try_send(shared: &Rc<Shared>, framed: &[u8], sealed: &mut [u8], batches: &mut Vec<Rc<Lane>>) -> bool {
+    let Some(head) = Head::parse(&framed[LENGTH_BYTES..]) else { return true };
+    let Some(node) = shared.switch.owners.borrow().of(head.target).filter(|node| *node != shared.setting().node) else { return false };
+    let mut all = shared.switch.lanes.borrow_mut();
+    let (lanes, number) = (all.entry(node).or_default(), head.flow % LANES);
+    let lane = lanes.choose(number);
+    if lane.as_ref().is_none_or(|lane| lane.number != number) {
+        begin_to_open(shared, node, lanes, number);
+    }
+    match lane {
+        Some(lane) => batches.extend(lane.send(framed, sealed).then_some(lane)),
+        None => lanes.keep_waiting(framed),
+    }
+    true
+}
+
+/// False: by this table, the packet is not from `sender` or not for this node.
+fn try_deliver(shared: &Shared, sender: NodeId, packet: &[u8]) -> bool {
+    let Some(head) = Head::parse(packet) else { return true };
+    let is_admitted = shared.switch.owners.borrow().admits(head, sender, shared.setting().node);
+    if is_admitted && let Some(tun) = &*shared.switch.tun.borrow() {
+        // A packet that the kernel does not take is lost, as in any router.
+        let _ = tun.get_ref().write(packet);
+    }
+    is_admitted
+}
+
+fn hold(shared: &Shared, sender: Option<NodeId>, bytes: &[u8]) {
+    let (mut all, now) = (shared.switch.held.borrow_mut(), Instant::now());
+    all.retain(|held| now - held.since < TABLES_DIFFER);
+    if all.iter().filter(|held| held.sender == sender).map(|held| held.bytes.len().max(PACKET_COST)).sum::<usize>() < HELD_BYTES_MAX {
+        all.push(Held { sender, bytes: bytes.to_vec(), since: now });
+    }
+}
+
+/// Waits until a lane to the node is open.
+///
+/// # Errors
+/// None opens.
+pub(super) async fn reach(shared: &Rc<Shared>, node: NodeId) -> io::Result<()> {
+    let opening = match shared.switch.lanes.borrow_mut().entry(node).or_default() {
+        lanes if lanes.is_open() => return Ok(()),
+        lanes => Some(begin_to_open(shared, node, lanes, 0)).filter(|_| lanes.failure.is_none()),
+    };
+    if let Some(opening) = opening {
+        opening.wait().await;
+    }
+    shared.switch.failure_of(node).map_or(Ok(()), |failure| Err(io::Error::new(failure.kind, failure.why)))
+}
+
+/// Lanes to one node open one after the other. Returns `Lanes::opening`.
+fn begin_to_open(shared: &Rc<Shared>, node: NodeId, lanes: &mut Lanes, number: u8) -> Rc<OnceCell<()>> {
+    let begin = || {
+        let ended = Rc::new(OnceCell::new());
+        shared.executor.spawn(open_and_carry(shared.clone(), node, number, ended.clone())).detach();
+        ended
+    };
+    lanes.opening.get_or_insert_with(begin).clone()
+}
+
+async fn open_and_carry(shared: Rc<Shared>, node: NodeId, number: u8, ended: Rc<OnceCell<()>>) {
+    let is_paused =
+        |lanes: &Lanes| lanes.refused.is_some_and(|at| at.elapsed() < if lanes.is_open() { AGAIN_BESIDE_OTHERS } else { AGAIN });
+    while shared.switch.lanes.borrow().get(&node).is_some_and(is_paused) {
+        Timer::after(AGAIN).await;
+    }
+    let opened = Box::pin(open(&shared, node, number)).await;
+    change(&shared, node, |lanes| {
+        lanes.opening = None;
+        if let Err(error) = &opened {
+            log::debug!("cannot open a lane to node {node}: {error}");
+            lanes.refused = Some(Instant::now());
+            lanes.fail(error);
+        }
+    });
+    let _ = ended.set(()).await;
+    if let Ok(lane) = opened {
+        carry(&shared, lane).await;
+    }
+}
+
+async fn open(shared: &Shared, node: NodeId, number: u8) -> io::Result<Rc<Lane>> {
+    let address = address_of(shared, node).ok_or_else(|| io::Error::other("the node is not part of this node's network"))?;
+    let ask = async |carrier: Rc<Carrier>| {
+        carrier.tell(&shared.buffers, Kind::Lane, &[number]).await?;
+        let lane = Lane::new(carrier, number);
+        let explain = |error: io::Error| match error.kind() {
+            ErrorKind::UnexpectedEof => io::Error::other("the node takes no packets from this one"),
+            _ => error,
+        };
+        while !within(OPENED, receive(shared, &lane)).await.map_err(explain)? {}
+        io::Result::Ok(lane)
+    };
+    if shared.gets_offers(node) {
+        // The first one may have broken while it was idle. Take no more than two: an old process closes each, and offers another.
+        let mut failure = None;
+        while let Some(carrier) = shared.existing(node).await {
+            match ask(carrier).await {
+                Err(error) if failure.is_none() => failure = Some(error),
+                asked => return asked,
+            }
+        }
+    }
+    ask(Rc::new(join::new_carrier(shared, node, &address, true).await?)).await
+}
+
+/// Serves a carrier on which another node has sent `Lane`.
+///
+/// # Errors
+/// This node exchanges no packets with that one.
+pub(in crate::links) async fn serve(shared: &Rc<Shared>, carrier: Carrier, message: &[u8]) -> io::Result<()> {
+    let (number, begun) = (*message.first().ok_or(ErrorKind::InvalidData)?, Instant::now());
+    while address_of(shared, carrier.node).is_none() {
+        if begun.elapsed() >= TABLES_DIFFER {
+            return Err(ErrorKind::PermissionDenied.into());
+        }
+        Timer::after(LOOK).await;
+    }
+    carrier.send(&[0; LENGTH_BYTES], &mut buffer(shared))?;
+    carrier.flush().await?;
+    carry(shared, Lane::new(Rc::new(carrier), number)).await;
+    Ok(())
+}
+
+/// Uses a lane until it ends.
+async fn carry(shared: &Rc<Shared>, lane: Rc<Lane>) {
+    let (node, begun) = (lane.carrier.node, Instant::now());
+    if address_of(shared, node).is_none() {
+        return;
+    }
+    shared.switch.lanes.borrow_mut().entry(node).or_default();
+    change(shared, node, |lanes| lanes.add(lane.clone(), &mut buffer(shared)));
+    let receive_all = async {
+        loop {
+            receive(shared, &lane).await?;
+            yield_now().await;
+        }
+    };
+    let error = lane.keep_writing().or(receive_all).await.err().unwrap_or(ErrorKind::BrokenPipe.into());
+    change(shared, node, |lanes| {
+        lanes.remove(&lane, &error);
+        // This slows down a row of lanes that end at once.
+        lanes.refused = lanes.refused.max(Some(begun));
+    });
+    reopen(shared);
+}
+
+/// Changes the lanes to a node, if it is still a peer.
+fn change(shared: &Shared, node: NodeId, change: impl FnOnce(&mut Lanes)) {
+    if let Some(lanes) = shared.switch.lanes.borrow_mut().get_mut(&node) {
+        let had_failed = lanes.failure.is_some();
+        change(lanes);
+        if had_failed != lanes.failure.is_some() {
+            shared.switch.has_changed();
+        }
+    }
+}
+
+/// Waits for data, and delivers the packets in it. Returns whether there were any.
+async fn receive(shared: &Shared, lane: &Lane) -> io::Result<bool> {
+    let (sender, mut has_packets) = (lane.carrier.node, false);
+    let mut deliver = |packet: &[u8]| {
+        has_packets = true;
+        if !try_deliver(shared, sender, packet) {
+            hold(shared, Some(sender), packet);
+        }
+    };
+    let split = |bytes: &[u8]| packets::split(&mut lane.begun.borrow_mut(), bytes, &mut deliver);
+    lane.carrier.receive_records(|| RefMut::map(buffer(shared), Vec::as_mut_slice), split).await?;
+    lane.heard.set(Instant::now());
+    Ok(has_packets)
+}

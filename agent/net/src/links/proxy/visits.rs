@@ -1,0 +1,107 @@
+//! Connects the process `discod ingress` to tasks of public services, on any node.
+
+use super::entry::{Upstream, connect_upstream};
+use crate::links::{
+    messages::{Visit, Visited},
+    state::Shared,
+    transport::relay,
+};
+use disco_model::services::task::TaskNumber;
+use disco_os::{descriptor, frame};
+use smol::{Async, lock::Semaphore};
+use std::{
+    collections::BTreeMap,
+    io::{self, ErrorKind, Read},
+    net::TcpStream,
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    rc::Rc,
+};
+
+/// How many visits to one service may connect at a time. The rest of a burst waits here, where no time limit runs, and not at the runner or
+/// in the backlog of a task.
+const TURNS: usize = 64;
+
+/// Answers each [`Visit`]. The answer goes to the socket that was sent along with the `Visit`.
+///
+/// # Errors
+/// The other process has closed the connection.
+pub(in crate::links) async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> {
+    let mut turns: BTreeMap<String, Rc<Semaphore>> = BTreeMap::new();
+    loop {
+        let answer = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
+        let Some(visit) = frame::receive::<Visit>(&mut &stream).await? else { return Ok(()) };
+        turns.retain(|_, turns| Rc::strong_count(turns) > 1);
+        let turns = turns.entry(visit.target.clone()).or_insert_with(|| Rc::new(Semaphore::new(TURNS))).clone();
+        let connecting = connect(shared.clone(), visit, answer, turns);
+        // A broken connection is normal when a visitor or a task ends.
+        shared.executor.spawn(async move { drop(connecting.await) }).detach();
+    }
+}
+
+async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>, turns: Rc<Semaphore>) -> io::Result<()> {
+    let turn = turns.acquire().await;
+    // The ingress sends nothing before the answer, so a read succeeds only if it has given up.
+    if stream.get_ref().read(&mut [0]).is_ok() {
+        return Ok(());
+    }
+    if !is_public(&shared, &visit) {
+        return refuse(&stream, "the service is not public").await;
+    }
+    if shared.setting().table.targets.get(&visit.target).is_some_and(|target| target.is_starting) {
+        return fail(&shared, &visit, &stream, "no task is healthy yet").await;
+    }
+    let connected = Box::pin(connect_upstream(&shared, None, &visit.target, visit.port, visit.wanted)).await;
+    drop(turn);
+    let (task, upstream, _place) = match connected {
+        Ok(found) => found,
+        Err(error) if error.kind() == ErrorKind::QuotaExceeded => return frame::send(&mut &stream, &Visited::Full).await,
+        Err(error) => return refuse(&stream, &error.to_string()).await,
+    };
+    shared.facts.borrow_mut().opened("", &visit.target);
+    // Inside this async block, `?` leaves only the block. So `closed` below is called even after an error.
+    let relayed = async {
+        match upstream {
+            // Pass the socket on, so that `discod ingress` talks to the task directly.
+            Upstream::Socket(socket) => {
+                frame::send(&mut &stream, &Visited::Direct { task }).await?;
+                descriptor::send(&stream, socket).await
+            }
+            Upstream::Sleeper(socket, _use) => relay::between_sockets(&shared.buffers, &begin_relay(stream, task).await?, &socket).await,
+            Upstream::Carrier(carrier) => {
+                let socket = begin_relay(stream, task).await?;
+                let relayed = relay::over_carrier(&shared.buffers, &socket, &carrier).await;
+                if relayed.is_ok() {
+                    shared.keep(carrier.node, carrier);
+                }
+                relayed
+            }
+        }
+    }
+    .await;
+    shared.facts.borrow_mut().closed("", &visit.target);
+    relayed
+}
+
+async fn begin_relay(stream: Async<UnixStream>, task: Option<TaskNumber>) -> io::Result<Async<TcpStream>> {
+    frame::send(&mut &stream, &Visited::Relayed { task }).await?;
+    // Treating this Unix socket as a `TcpStream` is safe: the relay only reads, writes and shuts down, which works the same on all stream
+    // sockets.
+    Async::new(TcpStream::from(OwnedFd::from(stream.into_inner()?)))
+}
+
+/// Allows only the public ports of public services. `discod ingress` parses visitors' input, so it could be compromised, and it must not
+/// reach any other service.
+fn is_public(shared: &Shared, visit: &Visit) -> bool {
+    let setting = shared.setting();
+    let target = setting.table.targets.get(&visit.target).filter(|_| setting.table.ingress.contains(&visit.target));
+    target.is_some_and(|target| target.public_ports.contains(&visit.port))
+}
+
+async fn fail(shared: &Shared, visit: &Visit, stream: &Async<UnixStream>, why: &str) -> io::Result<()> {
+    shared.facts.borrow_mut().failed("", &visit.target, why, true);
+    refuse(stream, why).await
+}
+
+async fn refuse(stream: &Async<UnixStream>, why: &str) -> io::Result<()> {
+    frame::send(&mut &*stream, &Visited::Refused(why.to_owned())).await
+}

@@ -1,0 +1,215 @@
+//! The state that all connections of the process `discod links` share. A single thread serves all connections.
+
+use super::{
+    connection_slots::Places,
+    dns::{answers::Answers, resolver::Resolver},
+    hand_over::Succession,
+    messages::Setting,
+    sleepers::Sleepers,
+    statistics::Facts,
+    switch::Switch,
+    transport::{buffers::Buffers, carrier::Carrier, keys::Keys},
+};
+use async_channel::Sender;
+use disco_model::{
+    base::ids::NodeId,
+    network::link::{PortInUse, PublishedPort},
+};
+use smol::{LocalExecutor, Task};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+/// An idle carrier (a TLS connection to another node) stays open for reuse. These constants limit the number of idle carriers per node, and
+/// their idle time.
+const KEPT_PER_NODE_MAX: usize = 8;
+pub(super) const KEPT_FOR: Duration = Duration::from_secs(60);
+/// A node that accepts no incoming connections opens carriers to this node instead: it "offers" them. `OFFERED` is how long to wait
+/// for such a carrier, and `LOOK` is the polling interval.
+const OFFERED: Duration = Duration::from_secs(3);
+const LOOK: Duration = Duration::from_millis(10);
+/// How long to wait while other connections take the offered carriers.
+const OFFERED_MAX: Duration = Duration::from_secs(60);
+/// For this long after a connection to a node has failed, that node's tasks are tried last.
+const AVOIDED: Duration = Duration::from_secs(5);
+/// How much later than this node another node may learn about a new task. The delay arises because a worker asks the leader for updates
+/// only once per second.
+pub(super) const TABLES_DIFFER: Duration = Duration::from_secs(2);
+
+/// An idle carrier, and the time at which it became idle.
+type Kept = (Rc<Carrier>, Instant);
+
+pub(super) struct Shared {
+    pub setting: RefCell<Rc<Setting>>,
+    /// The runner's socket.
+    pub runner: PathBuf,
+    changed: Sender<()>,
+    pub buffers: RefCell<Buffers>,
+    pub keys: Keys,
+    pub succession: Succession,
+    pub executor: LocalExecutor<'static>,
+    pub facts: RefCell<Facts>,
+    /// The public ports that are open, each with its address and the async task that holds its socket.
+    pub published: RefCell<BTreeMap<PublishedPort, (IpAddr, Task<()>)>>,
+    /// The same for `LinkTable::published_6`.
+    pub published_6: RefCell<BTreeMap<PublishedPort, (IpAddr, Task<()>)>>,
+    pub ports_in_use: RefCell<Vec<PortInUse>>,
+    pub places: Places,
+    pub switch: Switch,
+    pub sleepers: Rc<Sleepers>,
+    /// Why each public port could not be opened, and since when.
+    pub closed_ports: RefCell<BTreeMap<String, Instant>>,
+    /// Wakes `limits::serve`.
+    pub look_at_limits: RefCell<Option<Sender<()>>>,
+    pub answers: RefCell<Answers>,
+    pub resolver: Resolver,
+    /// Which task of a service the next connection tries first. See `entry::in_order`.
+    pub turn: Cell<usize>,
+    kept: RefCell<BTreeMap<NodeId, Vec<Kept>>>,
+    avoided: RefCell<BTreeMap<NodeId, Instant>>,
+    /// The time of the latest offer from each node that offers carriers.
+    offered: RefCell<BTreeMap<NodeId, Instant>>,
+}
+
+impl Shared {
+    /// `changed`: gets a message when the listeners may have to change.
+    pub(super) fn new(setting: Setting, folder: &Path, runner: PathBuf, changed: Sender<()>) -> Shared {
+        let setting = Rc::new(setting);
+        Shared {
+            setting: RefCell::new(setting.clone()),
+            runner,
+            changed,
+            buffers: RefCell::default(),
+            keys: Keys::new(folder),
+            succession: Succession::default(),
+            executor: LocalExecutor::new(),
+            facts: RefCell::default(),
+            published: RefCell::default(),
+            published_6: RefCell::default(),
+            ports_in_use: RefCell::default(),
+            places: Places::of_this_machine(),
+            switch: Switch::new(setting),
+            sleepers: Sleepers::new(),
+            closed_ports: RefCell::default(),
+            look_at_limits: RefCell::default(),
+            answers: RefCell::default(),
+            resolver: Resolver::default(),
+            turn: Cell::new(0),
+            kept: RefCell::default(),
+            avoided: RefCell::default(),
+            offered: RefCell::default(),
+        }
+    }
+
+    /// Wakes the loop that updates the listeners from the table.
+    pub(super) fn has_changed(&self) {
+        // If the channel is full, a wake-up is already pending, and it covers this change too.
+        let _ = self.changed.try_send(());
+    }
+
+    /// Installs a new table. Immediately closes the public ports that are no longer in the table, because the runner may be waiting for
+    /// such a port to become free before it starts a task. This cannot be left to the loop that updates the listeners: that loop may be
+    /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
+    pub(super) fn follow(&self, setting: Setting) {
+        if setting.table.is_empty() {
+            // A node whose offered carrier is closed offers a new one, which a successor gets.
+            self.kept.take();
+            self.look_at_limits.take();
+        }
+        self.sleepers.handle_table(&setting.table.sleepers);
+        *self.setting.borrow_mut() = Rc::new(setting);
+        self.close_unwanted_ports();
+        self.has_changed();
+        self.switch.has_changed();
+    }
+
+    pub(super) fn close_unwanted_ports(&self) {
+        let table = &self.setting().table;
+        self.published.borrow_mut().retain(|port, _| table.all_published().any(|wanted| wanted == port));
+        self.published_6.borrow_mut().retain(|port, _| table.published_6.contains(port));
+    }
+
+    pub(super) fn tell_limits(&self) {
+        // If the channel is full, a wake-up is already pending.
+        let _ = self.look_at_limits.borrow().as_ref().map(|look| look.try_send(()));
+    }
+
+    pub(super) fn setting(&self) -> Rc<Setting> {
+        self.setting.borrow().clone()
+    }
+
+    /// Takes an unused carrier to the node, if there is one.
+    pub(crate) fn take_kept(&self, node: NodeId) -> Option<Rc<Carrier>> {
+        let mut kept = self.kept.borrow_mut();
+        let (carrier, since) = kept.get_mut(&node)?.pop()?;
+        // Do not use an older carrier: the other node closes it shortly after `KEPT_FOR`.
+        (since.elapsed() < KEPT_FOR).then_some(carrier)
+    }
+
+    /// Takes an idle carrier to the node. If there is none but the node offers carriers, waits for its next offer.
+    pub(super) async fn existing(&self, node: NodeId) -> Option<Rc<Carrier>> {
+        let begun = Instant::now();
+        loop {
+            let kept = self.take_kept(node);
+            // Offers come one after the other. As long as they come, one of the next is for this connection.
+            let last_offer = self.offered.borrow().get(&node).map_or(begun, |at| begun.max(*at));
+            if kept.is_some() || !self.gets_offers(node) || last_offer.elapsed() >= OFFERED || begun.elapsed() >= OFFERED_MAX {
+                return kept;
+            }
+            async_io::Timer::after(LOOK).await;
+        }
+    }
+
+    pub(super) fn keep(&self, node: NodeId, carrier: Rc<Carrier>) {
+        let mut kept = self.kept.borrow_mut();
+        let of_node = kept.entry(node).or_default();
+        of_node.retain(|(_, since)| since.elapsed() < KEPT_FOR);
+        if of_node.len() == KEPT_PER_NODE_MAX {
+            // Close the oldest carrier.
+            of_node.remove(0);
+        }
+        of_node.push((carrier, Instant::now()));
+    }
+
+    /// Stores a carrier that another node has offered.
+    pub(crate) fn take_offer(&self, carrier: Carrier) {
+        let mut offered = self.offered.borrow_mut();
+        offered.retain(|_, since| since.elapsed() < KEPT_FOR);
+        offered.insert(carrier.node, Instant::now());
+        self.keep(carrier.node, Rc::new(carrier));
+    }
+
+    /// Whether `node` has recently offered a carrier. If so, this node does not need to open a carrier to `node`.
+    pub(crate) fn gets_offers(&self, node: NodeId) -> bool {
+        self.offered.borrow().get(&node).is_some_and(|since| since.elapsed() < KEPT_FOR)
+    }
+
+    /// Closes carriers that have been unused for too long.
+    pub(crate) fn close_unused(&self) {
+        self.kept.borrow_mut().retain(|_, carriers| {
+            carriers.retain(|(_, since)| since.elapsed() < KEPT_FOR);
+            !carriers.is_empty()
+        });
+    }
+
+    /// Closes the unused carriers to a node that does not answer. Otherwise a new connection would try each of these carriers, and wait for
+    /// a timeout every time.
+    pub(crate) fn close_kept(&self, node: NodeId) {
+        self.kept.borrow_mut().remove(&node);
+    }
+
+    pub(super) fn avoid(&self, node: NodeId) {
+        let mut avoided = self.avoided.borrow_mut();
+        avoided.retain(|_, since| since.elapsed() < AVOIDED);
+        avoided.insert(node, Instant::now());
+    }
+
+    pub(crate) fn is_avoided(&self, node: NodeId) -> bool {
+        self.avoided.borrow().get(&node).is_some_and(|since| since.elapsed() < AVOIDED)
+    }
+}

@@ -1,0 +1,90 @@
+//! This node's key and certificates, for the TLS connections between the `discod links` processes of two nodes.
+
+use super::dialer::Dialing;
+use disco_pki::{KeyFiles, Trust};
+use smol::lock::Semaphore;
+use std::{
+    cell::{Cell, RefCell},
+    fs, io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::SystemTime,
+};
+
+/// How many incoming TLS handshakes may run at the same time. Each handshake needs several kilobytes.
+const HANDSHAKES_MAX: usize = 16;
+/// How many outgoing TLS handshakes may run at the same time. The limit is low because handshake buffers fragment the heap: they end up
+/// between the allocations of long-lived connections.
+const OWN_HANDSHAKES_MAX: usize = 8;
+/// Limits on connections that have not presented a certificate yet: in total, and from one address.
+const STRANGERS_MAX: usize = 128;
+const STRANGERS_PER_ADDRESS_MAX: usize = 8;
+pub(in crate::links) struct Keys {
+    pub incoming: Semaphore,
+    pub outgoing: Semaphore,
+    pub dialing: Dialing,
+    strangers: RefCell<Vec<IpAddr>>,
+    files: KeyFiles,
+    certificate: PathBuf,
+    trust: Arc<Trust>,
+    /// The modification time of the certificate file that was loaded into `trust`.
+    read: Cell<Option<SystemTime>>,
+}
+
+impl Keys {
+    /// `folder`: the daemon's data dir.
+    pub(in crate::links) fn new(folder: &Path) -> Keys {
+        Keys {
+            incoming: Semaphore::new(HANDSHAKES_MAX),
+            outgoing: Semaphore::new(OWN_HANDSHAKES_MAX),
+            dialing: Dialing::default(),
+            strangers: RefCell::default(),
+            files: KeyFiles::new(folder),
+            certificate: folder.join("node.crt"),
+            trust: Trust::new(),
+            read: Cell::new(None),
+        }
+    }
+
+    /// Counts a connection that has not presented a certificate yet, until the returned guard is dropped. Returns `None` if there are too
+    /// many such connections.
+    pub(in crate::links) fn admit(&self, from: IpAddr) -> Option<Stranger<'_>> {
+        let mut strangers = self.strangers.borrow_mut();
+        let same = strangers.iter().filter(|address| **address == from).count();
+        (strangers.len() < STRANGERS_MAX && same < STRANGERS_PER_ADDRESS_MAX).then(|| {
+            strangers.push(from);
+            Stranger { keys: self, from }
+        })
+    }
+
+    /// Returns this node's certificates. Reloads them if the daemon has written a new certificate file.
+    ///
+    /// # Errors
+    /// The files cannot be read.
+    pub(super) fn trust(&self) -> io::Result<&Arc<Trust>> {
+        let written = fs::metadata(&self.certificate)?.modified()?;
+        if self.read.get() != Some(written) {
+            let (certificates, known) = self.files.all_certificates().map_err(io::Error::other)?;
+            let key = self.files.key().map_err(io::Error::other)?;
+            self.trust.install_all(&certificates, &key, known).map_err(io::Error::other)?;
+            self.read.set(Some(written));
+        }
+        Ok(&self.trust)
+    }
+}
+
+/// A connection that has not shown a certificate yet.
+pub(in crate::links) struct Stranger<'a> {
+    keys: &'a Keys,
+    from: IpAddr,
+}
+
+impl Drop for Stranger<'_> {
+    fn drop(&mut self) {
+        let mut strangers = self.keys.strangers.borrow_mut();
+        if let Some(at) = strangers.iter().position(|address| *address == self.from) {
+            strangers.swap_remove(at);
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! A lane is a carrier on which packets travel between the switches of two nodes, in both directions. This module keeps the lanes to one
+//! peer, and `routing` opens and uses them.
+//!
+//! A pair of nodes has several lanes, so that a lost segment delays only some flows. Nothing here knows a connection: a lane that is full or
+//! breaks loses packets, as a cable does, and the tasks send them again.
+
+use super::carrier::Carrier;
+use async_channel::{Receiver, Sender};
+use rustix::net::sockopt;
+use smol::lock::OnceCell;
+use std::{
+    cell::{Cell, RefCell},
+    io::{self, ErrorKind},
+    net::Shutdown,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+pub(in crate::links) const LANES: u8 = 8;
+/// Both nodes may open a lane at the same moment, and each may have a successor.
+const OPEN_MAX: usize = 4 * LANES as usize;
+/// Packets up to this size are collected, and sent in one TLS record.
+const SMALL_BYTES: usize = 2048;
+const BATCH_BYTES: usize = 16 * 1024;
+/// A lane is full when this much waits for its socket. Small packets get more room, so that a download does not displace them.
+const UNSENT_BYTES_MAX: usize = 64 * 1024;
+const UNSENT_SMALL_BYTES_MAX: usize = 256 * 1024;
+/// How much may wait in the kernel. All flows of the lane wait behind it.
+const KERNEL_UNSENT_BYTES: i32 = 256 * 1024;
+/// How much may wait for the first lane: the SYNs of 7,000 connections.
+const WAITING_BYTES_MAX: usize = 512 * 1024;
+const IDLE: Duration = Duration::from_secs(60);
+/// When one lane has timed out, those that have heard nothing for this long are given up with it.
+const SILENT: Duration = Duration::from_secs(10);
+
+pub(in crate::links) struct Lane {
+    pub carrier: Rc<Carrier>,
+    pub number: u8,
+    /// See `packets::split`.
+    pub begun: RefCell<Vec<u8>>,
+    pub heard: Cell<Instant>,
+    written: Cell<Instant>,
+    batch: RefCell<Vec<u8>>,
+    /// The results of the writes that [`Lane::keep_writing`] must complete.
+    incomplete: (Sender<io::Result<()>>, Receiver<io::Result<()>>),
+}
+
+impl Lane {
+    pub(in crate::links) fn new(carrier: Rc<Carrier>, number: u8) -> Rc<Lane> {
+        // BBR keeps its pace when segments get lost. A lane also works on a kernel without these options.
+        let _ = sockopt::set_tcp_congestion(&carrier.socket, "bbr");
+        let _ = disco_os::syscall::limit_unsent(&carrier.socket, KERNEL_UNSENT_BYTES);
+        let (heard, written, incomplete) = (Cell::new(Instant::now()), Cell::new(Instant::now()), async_channel::bounded(1));
+        Rc::new(Lane { carrier, number, begun: RefCell::default(), heard, written, batch: RefCell::default(), incomplete })
+    }
+
+    /// Sends a packet, with its length in front, unless the lane is full. Returns whether it has begun a batch: call `send_batch` soon.
+    pub(in crate::links) fn send(&self, framed: &[u8], sealed: &mut [u8]) -> bool {
+        let is_small = framed.len() <= SMALL_BYTES;
+        if self.carrier.unsent_bytes() >= if is_small { UNSENT_SMALL_BYTES_MAX } else { UNSENT_BYTES_MAX } {
+            return false;
+        }
+        if !is_small || self.batch.borrow().len() + framed.len() > BATCH_BYTES {
+            self.send_batch(sealed);
+        }
+        if !is_small {
+            self.write(framed, sealed);
+            return false;
+        }
+        let mut batch = self.batch.borrow_mut();
+        batch.extend_from_slice(framed);
+        batch.len() == framed.len()
+    }
+
+    pub(in crate::links) fn send_batch(&self, sealed: &mut [u8]) {
+        let mut batch = self.batch.borrow_mut();
+        if !batch.is_empty() {
+            self.write(&batch, sealed);
+            batch.clear();
+        }
+    }
+
+    fn write(&self, bytes: &[u8], sealed: &mut [u8]) {
+        self.written.set(Instant::now());
+        let sent = self.carrier.send(bytes, sealed);
+        if sent.is_err() || self.carrier.unsent_bytes() > 0 {
+            // If the channel is full, a wake-up is already pending.
+            let _ = self.incomplete.0.try_send(sent);
+        }
+    }
+
+    /// Writes what the socket did not take at once, until the lane breaks.
+    pub(in crate::links) async fn keep_writing(&self) -> io::Result<()> {
+        while let Ok(sent) = self.incomplete.1.recv().await {
+            sent?;
+            self.carrier.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// After `Shutdown::Write`, the packets that are under way still arrive.
+    fn close(&self, how: Shutdown) {
+        // This fails only if it is closed already.
+        let _ = self.carrier.socket.get_ref().shutdown(how);
+    }
+}
+
+/// Why no lane to a peer is open.
+#[derive(Clone)]
+pub(in crate::links) struct Failure {
+    pub kind: ErrorKind,
+    pub why: String,
+    pub since: Instant,
+    pub last: Instant,
+}
+
+/// The lanes to one peer.
+#[derive(Default)]
+pub(in crate::links) struct Lanes {
+    /// The newest is last.
+    open: Vec<Rc<Lane>>,
+    /// The attempt to open a lane that is under way. It is set when it has ended.
+    pub opening: Option<Rc<OnceCell<()>>>,
+    /// When the last attempt has failed.
+    pub refused: Option<Instant>,
+    /// The packets that wait for the first lane.
+    pub waiting: Vec<u8>,
+    pub failure: Option<Failure>,
+}
+
+impl Lanes {
+    pub(in crate::links) fn is_open(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    /// The lane with this number, or else any other.
+    pub(in crate::links) fn choose(&self, number: u8) -> Option<Rc<Lane>> {
+        self.open.iter().rfind(|lane| lane.number == number).or(self.open.first()).cloned()
+    }
+
+    pub(in crate::links) fn keep_waiting(&mut self, framed: &[u8]) {
+        if self.waiting.len() + framed.len() <= WAITING_BYTES_MAX {
+            self.waiting.extend_from_slice(framed);
+        }
+    }
+
+    pub(in crate::links) fn add(&mut self, lane: Rc<Lane>, sealed: &mut [u8]) {
+        if self.open.len() == OPEN_MAX {
+            self.open.remove(0).close(Shutdown::Both);
+        }
+        std::mem::take(&mut self.waiting).chunks(BATCH_BYTES).for_each(|bytes| lane.write(bytes, sealed));
+        self.open.push(lane);
+        (self.failure, self.refused) = (None, None);
+    }
+
+    pub(in crate::links) fn remove(&mut self, lane: &Rc<Lane>, error: &io::Error) {
+        self.open.retain(|other| !Rc::ptr_eq(other, lane));
+        if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable) {
+            // Otherwise the flows would move from one dead lane to the next, and wait for each.
+            self.open.extract_if(.., |other| other.heard.get().elapsed() >= SILENT).for_each(|other| other.close(Shutdown::Both));
+            self.fail(error);
+        }
+    }
+
+    pub(in crate::links) fn fail(&mut self, error: &io::Error) {
+        if !self.is_open() {
+            let last = Instant::now();
+            let since = self.failure.as_ref().map_or(last, |failure| failure.since);
+            (self.failure, self.waiting) = (Some(Failure { kind: error.kind(), why: error.to_string(), since, last }), Vec::new());
+        }
+    }
+
+    /// Gives buffers back. `closes`: also closes the idle lanes but one, which stays because a new lane needs the peer's daemon.
+    pub(in crate::links) fn rest(&mut self, closes: bool) {
+        if closes && let Some(newest) = self.open.len().checked_sub(1) {
+            let idle = self.open.extract_if(..newest, |lane| lane.heard.get().max(lane.written.get()).elapsed() >= IDLE);
+            idle.for_each(|lane| lane.close(Shutdown::Write));
+        }
+        for lane in &self.open {
+            lane.begun.borrow_mut().shrink_to_fit();
+            lane.batch.borrow_mut().shrink_to_fit();
+        }
+    }
+}
+
+impl Drop for Lanes {
+    fn drop(&mut self) {
+        self.open.iter().for_each(|lane| lane.close(Shutdown::Both));
+    }
+}

@@ -1,0 +1,187 @@
+//! The packets that travel between nodes: their form, their checks, and which node an address belongs to.
+//!
+//! A packet begins with the TUN device's `virtio_net_hdr` (Virtio 1.2, 5.1.6), which lets it be up to 64 KiB long and lack its checksum. On a
+//! lane, its length precedes it: four bytes, little endian.
+
+use disco_model::{
+    base::ids::NodeId,
+    network::table::{Address, NetworkTable},
+};
+use std::io::{self, ErrorKind};
+
+pub(in crate::links) const LENGTH_BYTES: usize = 4;
+const VIRTIO_BYTES: usize = 10;
+pub(in crate::links) const PACKET_BYTES_MAX: usize = VIRTIO_BYTES + u16::MAX as usize;
+const NEEDS_CHECKSUM: u8 = 1;
+const HAS_VALID_CHECKSUM: u8 = 2;
+const GSO_NONE: u8 = 0;
+const GSO_TCPV4: u8 = 1;
+/// The kernel's `TCP_MIN_GSO_SIZE`.
+const SEGMENT_BYTES_MIN: usize = 8;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
+/// What decides a packet's way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::links) struct Head {
+    pub source: Address,
+    pub target: Address,
+    /// The same in both directions of a connection, and for all fragments of a packet.
+    pub flow: u8,
+}
+
+impl Head {
+    /// `None`: the kernel must not get this packet. It writes the checksum where the header says, which could change a checked address.
+    pub(in crate::links) fn parse(packet: &[u8]) -> Option<Head> {
+        let (virtio, ip) = packet.split_first_chunk::<VIRTIO_BYTES>()?;
+        let fixed = ip.first_chunk::<20>()?;
+        let field = |at: usize| usize::from(u16::from_le_bytes([virtio[at], virtio[at + 1]]));
+        let word = |at: usize| u32::from_be_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]]);
+        let (header_bytes, protocol, is_fragment) = (usize::from(fixed[0] & 0xf) * 4, fixed[9], word(4) & 0x3fff != 0);
+        let payload = ip.get(header_bytes..)?;
+        let is_ipv4 = fixed[0] >> 4 == 4 && header_bytes >= fixed.len() && (word(0) & 0xffff) as usize == ip.len();
+        let (flags, gso, segment_bytes, checksum_start, checksum_offset) = (virtio[0], virtio[1], field(4), field(6), field(8));
+        let has_sound_checksum = match flags {
+            0 | HAS_VALID_CHECKSUM => true,
+            NEEDS_CHECKSUM => {
+                let is_own = checksum_start == header_bytes && matches!((protocol, checksum_offset), (TCP, 16) | (UDP, 6));
+                // A task's own tunnel, such as VXLAN, leaves the checksum of the packet inside.
+                let is_inner = protocol != TCP && checksum_start >= header_bytes + fixed.len();
+                (is_own || is_inner) && !is_fragment && checksum_start + checksum_offset + 2 <= ip.len()
+            }
+            _ => false,
+        };
+        let has_sound_segments =
+            gso == GSO_NONE || gso == GSO_TCPV4 && protocol == TCP && !is_fragment && segment_bytes >= SEGMENT_BYTES_MIN;
+        // Only a first fragment has ports. So UDP goes by its addresses alone, and small datagrams do not overtake large ones.
+        let ports = match payload {
+            [a, b, c, d, ..] if protocol == TCP && !is_fragment => u16::from_be_bytes([a ^ c, b ^ d]),
+            _ => 0,
+        };
+        let flow = ((word(12) ^ word(16) ^ u32::from(ports)).wrapping_mul(0x9e37_79b1) >> 24) as u8;
+        (is_ipv4 && has_sound_checksum && has_sound_segments).then_some(Head { source: Address(word(12)), target: Address(word(16)), flow })
+    }
+}
+
+/// The node of each seat and of each node's address, sorted by address.
+#[derive(Default)]
+pub(in crate::links) struct Owners(Box<[(Address, NodeId)]>);
+
+impl Owners {
+    pub(in crate::links) fn new(here: NodeId, table: &NetworkTable) -> Owners {
+        let seats = table.members.values().flat_map(|member| &member.seats).map(|seat| (seat.address, seat.node));
+        let mut all: Box<[_]> =
+            seats.chain(table.peers.iter().map(|(node, peer)| (peer.address, *node))).chain([(table.own, here)]).collect();
+        all.sort_unstable();
+        Owners(all)
+    }
+
+    pub(in crate::links) fn of(&self, address: Address) -> Option<NodeId> {
+        self.0.binary_search_by_key(&address, |(address, _)| *address).ok().map(|at| self.0[at].1)
+    }
+
+    /// A node speaks only for its own addresses, and cannot send through this node to a third one.
+    pub(in crate::links) fn admits(&self, head: Head, sender: NodeId, here: NodeId) -> bool {
+        self.of(head.source) == Some(sender) && self.of(head.target) == Some(here)
+    }
+}
+
+/// Passes the packets in the next `bytes` of a lane to `take`. `begun` keeps a packet that has only partly arrived; others are not copied.
+///
+/// # Errors
+/// A packet is too long.
+pub(in crate::links) fn split(begun: &mut Vec<u8>, mut bytes: &[u8], mut take: impl FnMut(&[u8])) -> io::Result<()> {
+    let needed = |start: &[u8]| match start.first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize) {
+        length if length > PACKET_BYTES_MAX => Err(ErrorKind::InvalidData),
+        length => Ok(LENGTH_BYTES + length),
+    };
+    while !bytes.is_empty() {
+        if begun.is_empty()
+            && let Some((whole, rest)) = bytes.split_at_checked(needed(bytes)?)
+        {
+            take(&whole[LENGTH_BYTES..]);
+            bytes = rest;
+            continue;
+        }
+        let missing = needed(begun)? - begun.len();
+        let (part, rest) = bytes.split_at(missing.min(bytes.len()));
+        begun.reserve_exact(missing);
+        begun.extend_from_slice(part);
+        bytes = rest;
+        if begun.len() == needed(begun)? {
+            take(&begun[LENGTH_BYTES..]);
+            begun.clear();
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use disco_model::network::table::{Member, Peer, Seat};
+
+    /// A TCP packet from 0.0.0.34:1000 to 0.0.0.18:80 that the kernel must segment, with some bytes changed.
+    fn head(changes: &[(usize, u8)]) -> Option<Head> {
+        let mut packet = vec![NEEDS_CHECKSUM, GSO_TCPV4, 40, 0, 100, 0, 20, 0, 16, 0];
+        packet.extend([0x45, 0, 0, 250, 0, 0, 0x40, 0, 64, TCP, 0, 0, 0, 0, 0, 34, 0, 0, 0, 18, 3, 232, 0, 80]);
+        packet.resize(VIRTIO_BYTES + 250, 0);
+        changes.iter().for_each(|(at, byte)| packet[*at] = *byte);
+        assert!((0..packet.len() - 1).all(|length| Head::parse(&packet[..length]).is_none()), "a packet that is cut short");
+        Head::parse(&packet)
+    }
+
+    #[test]
+    fn a_packet_with_a_bad_header_is_dropped() {
+        assert_eq!(head(&[]).map(|head| (head.source, head.target)), Some((Address(34), Address(18))));
+        assert!(head(&[(1, GSO_NONE), (19, UDP), (8, 6)]).is_some());
+        for (what, change) in [
+            ("unknown flags", (0, 4)),
+            ("segments of UDP", (1, 3)),
+            ("empty segments", (4, 0)),
+            ("a checksum over the target address", (6, 0)),
+            ("a checksum over a port", (8, 2)),
+            ("IPv6", (10, 0x65)),
+            ("a short IP header", (10, 0x44)),
+            ("a false length", (13, 249)),
+            ("segments of a fragment", (16, 0x20)),
+            ("another protocol", (19, 1)),
+        ] {
+            assert_eq!(head(&[change]), None, "{what}");
+        }
+    }
+
+    #[test]
+    fn connections_spread_over_the_lanes_and_fragments_stay_together() {
+        let flow = |changes: &[_]| head(changes).expect("it is sound").flow;
+        assert_eq!(flow(&[]), flow(&[(25, 18), (29, 34), (30, 0), (31, 80), (32, 3), (33, 232)]), "the other direction");
+        assert!((0..8).all(|lane| (0..64).any(|port| flow(&[(31, port * 2)]) % 8 == lane)));
+        for protocol in [TCP, UDP] {
+            let fragment = |flags, data| flow(&[(0, 0), (1, GSO_NONE), (19, protocol), (16, flags), (31, data)]);
+            assert_eq!(fragment(0x20, 232), fragment(0x01, 7));
+        }
+    }
+
+    #[test]
+    fn a_node_sends_only_from_its_own_addresses_and_only_to_ours() {
+        let seats = [(1, 18), (2, 34), (3, 35)].map(|(node, at)| Seat { node: NodeId(node), address: Address(at), ..Seat::default() });
+        let peers = [2, 3].map(|node| (NodeId(node.into()), Peer { address: Address(node), ..Peer::default() })).into();
+        let members = [("web".into(), Member { seats: seats.into(), ..Member::default() })].into();
+        let owners = Owners::new(NodeId(1), &NetworkTable { own: Address(1), peers, members });
+        let admits = |(from, to)| owners.admits(Head { source: Address(from), target: Address(to), flow: 0 }, NodeId(2), NodeId(1));
+        assert_eq!([(34, 18), (2, 18), (34, 1)].map(admits), [true; 3]);
+        assert_eq!([(35, 18), (3, 18), (18, 18), (1, 18), (99, 18), (34, 35), (34, 17), (34, 0x0808_0808)].map(admits), [false; 8]);
+    }
+
+    #[test]
+    fn packets_arrive_whole_wherever_the_stream_is_cut() {
+        let sent = [vec![], vec![1; 9], vec![2], vec![3; 300]];
+        let stream: Vec<u8> = sent.iter().flat_map(|packet| [&(packet.len() as u32).to_le_bytes(), &packet[..]].concat()).collect();
+        for size in 1..=stream.len() {
+            let (mut begun, mut got) = (Vec::new(), Vec::new());
+            stream.chunks(size).for_each(|bytes| split(&mut begun, bytes, |packet| got.push(packet.to_vec())).expect("none is too long"));
+            assert_eq!(got, sent);
+        }
+        assert!(split(&mut Vec::new(), &[0, 0, 2, 0], |_| {}).is_err());
+    }
+}

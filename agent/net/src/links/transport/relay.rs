@@ -1,0 +1,150 @@
+//! Copies bytes between two sockets, or between a socket and a carrier (a TLS connection to another node).
+//!
+//! After a piece's worth of bytes (`buffers::PIECE`), the relay reads on only when the other side can accept more. Pending bytes therefore
+//! stay in the kernel's buffers, and a slow reader costs this process at most one piece.
+
+use super::{
+    buffers::{Buffers, PIECE, write_now},
+    carrier::{Carrier, bear_with_pauses},
+};
+use crate::links::messages::Kind;
+use futures_lite::{
+    AsyncWriteExt,
+    future::{or, try_zip, yield_now},
+};
+use rustix::event::{PollFd, PollFlags, poll};
+use smol::Async;
+use std::{
+    cell::RefCell,
+    io::{self, ErrorKind, Read},
+    net::{Shutdown, TcpStream},
+};
+
+/// After this many pieces, other connections get their turn.
+const PIECES_IN_A_ROW: u32 = 8;
+
+/// What one direction has copied. A small message costs no system call but its read, its write and one wait.
+#[derive(Default)]
+struct Pace {
+    pieces: u32,
+    unchecked_bytes: usize,
+}
+
+impl Pace {
+    /// Waits until more may follow the `count` bytes that were written to `to`.
+    async fn after(&mut self, count: usize, to: &Async<TcpStream>) -> io::Result<()> {
+        self.unchecked_bytes += count;
+        if self.unchecked_bytes >= PIECE {
+            (self.unchecked_bytes, self.pieces) = (0, (self.pieces + 1) % PIECES_IN_A_ROW);
+            until_free(to).await?;
+            if self.pieces == 0 {
+                yield_now().await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Copies until both sides have ended.
+///
+/// # Errors
+/// One side is broken.
+pub(crate) async fn between_sockets(buffers: &RefCell<Buffers>, first: &Async<TcpStream>, second: &Async<TcpStream>) -> io::Result<()> {
+    try_zip(copy(buffers, first, second), copy(buffers, second, first)).await.map(drop)
+}
+
+async fn copy(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, to: &Async<TcpStream>) -> io::Result<()> {
+    let mut pace = Pace::default();
+    loop {
+        let (count, rest) = from.read_with(|socket| buffers.borrow_mut().splice(socket, to.get_ref())).await?;
+        if count == 0 {
+            return end(to);
+        }
+        (&*to).write_all(&rest).await?;
+        drop(rest);
+        pace.after(count, to).await?;
+        until_more(count, from).await?;
+    }
+}
+
+/// Copies until both sides have ended. The carrier can then be reused for another connection.
+///
+/// # Errors
+/// The socket or the carrier is broken.
+pub(crate) async fn over_carrier(buffers: &RefCell<Buffers>, socket: &Async<TcpStream>, carrier: &Carrier) -> io::Result<()> {
+    let both = async { try_zip(into_carrier(buffers, socket, carrier), out_of_carrier(buffers, carrier, socket)).await.map(drop) };
+    or(both, bear_with_pauses(&carrier.socket)).await
+}
+
+async fn into_carrier(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, carrier: &Carrier) -> io::Result<()> {
+    let mut pace = Pace::default();
+    loop {
+        let step = |mut socket: &TcpStream| {
+            let Buffers { plain, sealed, .. } = &mut *buffers.borrow_mut();
+            let count = socket.read(&mut plain[1..])?;
+            plain[0] = if count == 0 { Kind::End } else { Kind::Data } as u8;
+            carrier.send(&plain[..=count], sealed)?;
+            Ok(count)
+        };
+        let count = from.read_with(step).await?;
+        carrier.flush().await?;
+        if count == 0 {
+            return Ok(());
+        }
+        pace.after(count, &carrier.socket).await?;
+        until_more(count, from).await?;
+    }
+}
+
+async fn out_of_carrier(buffers: &RefCell<Buffers>, carrier: &Carrier, to: &Async<TcpStream>) -> io::Result<()> {
+    let (mut rest, mut pace) = (Vec::new(), Pace::default());
+    loop {
+        let mut count = 0;
+        let has_ended = carrier
+            .receive(buffers, |kind, bytes| match kind {
+                Kind::Data => {
+                    count += bytes.len();
+                    if rest.is_empty() {
+                        rest = write_now(to.get_ref(), bytes)?;
+                    } else {
+                        rest.extend_from_slice(bytes);
+                    }
+                    Ok(false)
+                }
+                Kind::End => Ok(true),
+                _ => Err(ErrorKind::InvalidData.into()),
+            })
+            .await?;
+        if !rest.is_empty() {
+            (&*to).write_all(&std::mem::take(&mut rest)).await?;
+        }
+        if has_ended {
+            return end(to);
+        }
+        pace.after(count, to).await?;
+    }
+}
+
+/// After a short read, another one would find nothing.
+async fn until_more(count: usize, from: &Async<TcpStream>) -> io::Result<()> {
+    if count < PIECE { from.readable().await } else { Ok(()) }
+}
+
+/// Waits until the socket can take a whole piece at once. The kernel reports a socket as writable when a third of its buffer is free
+/// (`sk_stream_is_writeable`), which is more than one piece.
+async fn until_free(socket: &Async<TcpStream>) -> io::Result<()> {
+    let zero = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
+    if poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&zero))? == 0 {
+        socket.writable().await?;
+    }
+    Ok(())
+}
+
+/// Tells the socket's other side that no more bytes follow.
+fn end(socket: &Async<TcpStream>) -> io::Result<()> {
+    match socket.get_ref().shutdown(Shutdown::Write) {
+        // The other side has closed the whole connection already.
+        Err(error) if error.kind() == ErrorKind::NotConnected => Ok(()),
+        done => done,
+    }
+}

@@ -1,0 +1,94 @@
+//! Defines which server a caller accepts on an outgoing TLS connection. The caller states its expectation before it connects. If another
+//! server answers, the handshake fails, so that server never receives a request.
+//!
+//! It is not enough that the server has a certificate of the cluster, because every worker has one. Two things distinguish the nodes:
+//! - The node's key, which is in the replicated node list.
+//! - The CA's key, which only managers hold. With this key, a manager signs its own server certificate, which has the additional DNS
+//!   name `manager.disco`. A manager signs such certificates only for itself, so a worker cannot get one.
+//!
+//! Every place that opens a TLS connection:
+//!
+//! | caller | code | accepts |
+//! |---|---|---|
+//! | the user's `disco` | `ctl/src/cluster/client` | a manager that `.disco/managers` names; any manager while the file is missing |
+//! | `disco`, at the cluster's `seeds`, if none of those answers | `ctl/src/cluster/client/seeds.rs` | a manager |
+//! | a node, for Raft messages, snapshots, membership, forwarded requests, renewals, logs | `drivers/peers` | that node, by id and key |
+//! | a node that reports to a manager it knows | `drivers/peers/report.rs` | that node, by id and key |
+//! | a node that reports to a seed, or to a node that another node named | `drivers/peers/report.rs` | a manager |
+//! | a node that joins | `drivers/peers/join.rs` | a manager, by the CA whose digest is in the token |
+//! | a launched machine that downloads the program, with curl | `provider/aws/user_data.sh` | a manager, by the CA in its user data |
+//! | `discod links`, which calls the same process on another node | `agent/net/src/links/transport/carrier.rs` | that node, by id |
+//! | a node that reads a list of seeds, or asks the cloud | `provider/seeds.rs`, `sigv4-ec2` | a server certified by a public web CA |
+//! | a node that posts a notice | `drivers/notify.rs` | a server certified by a public web CA |
+//! | a node that calls a registry or an ACME CA | `drivers/images`, `drivers/acme` | as above, or by a configured CA |
+
+use super::{Identity, PkiError, Subject};
+use disco_model::{base::ids::NodeId, io::Access};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+
+/// Which server a caller accepts.
+#[derive(Clone, Debug)]
+pub enum Expected {
+    /// Only the given node. If the caller's node list has a key for that node, the server must present that key.
+    Node(NodeId),
+    /// Any manager, or only the given one. The caller need not know the manager's key.
+    Manager(Option<NodeId>),
+    /// One of the managers listed in the user's `.disco` folder.
+    Listed(Managers),
+    /// Like `Listed`, but for managers of release 69c97c8, whose certificates do not say that they are managers. The caller must check
+    /// that the server is a manager before it sends any other request. To keep that check valid, every later handshake must show the same
+    /// key as the first one.
+    Unproven(Managers, Arc<OnceLock<Vec<u8>>>),
+}
+
+/// The managers listed in the user's `.disco` folder. While the list is empty, any manager is accepted.
+/// Clones share the list, so connections see its changes.
+#[derive(Clone, Debug, Default)]
+pub struct Managers(Arc<RwLock<Vec<NodeId>>>);
+
+impl Managers {
+    /// A list of these managers.
+    pub fn new(nodes: Vec<NodeId>) -> Managers {
+        Managers(Arc::new(RwLock::new(nodes)))
+    }
+
+    /// Replaces the list.
+    pub fn replace(&self, nodes: Vec<NodeId>) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = nodes;
+    }
+
+    fn check(&self, node: NodeId) -> Result<(), PkiError> {
+        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        if known.is_empty() || known.contains(&node) { Ok(()) } else { Err(PkiError::UnknownManager(node)) }
+    }
+}
+
+impl Expected {
+    /// Checks the server's certificate, which TLS has already verified. `known` is the cluster's node list, or empty if the caller has
+    /// none.
+    pub(super) fn check(&self, found: &Identity, known: &Access) -> Result<(), PkiError> {
+        let Subject::Node(node) = found.subject else { return Err(PkiError::NotANode) };
+        let must_be_manager = match self {
+            Expected::Node(expected) | Expected::Manager(Some(expected)) if *expected != node => {
+                return Err(PkiError::OtherNode { found: node, expected: *expected });
+            }
+            Expected::Node(_) => false,
+            Expected::Manager(_) => true,
+            Expected::Listed(managers) => {
+                managers.check(node)?;
+                true
+            }
+            Expected::Unproven(managers, first) => {
+                managers.check(node)?;
+                if *first.get_or_init(|| found.public_key.clone()) != found.public_key {
+                    return Err(PkiError::OtherKey(node));
+                }
+                false
+            }
+        };
+        if known.nodes.iter().any(|(listed, key, _)| *listed == node && *key != found.public_key) {
+            return Err(PkiError::OtherKey(node));
+        }
+        if must_be_manager && (!found.manager || known.removed.contains(&node)) { Err(PkiError::NotAManager(node)) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,456 @@
+//! Creates one control group (cgroup v2) per task, if this node has the permission to create groups.
+//!
+//! A task's group does two things: it limits memory and CPU, and it contains every process that the task started, including those that left
+//! the task's session. Only the limits need controllers, so the runner creates groups even on nodes where it cannot limit memory or CPU.
+//!
+//! The kernel has a rule (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint") that a group can enable controllers
+//! for its child groups only if it contains no processes itself. So the runner moves itself, the daemon and their helper processes out of
+//! their group, into a child group next to the tasks' groups. The runner does this only if their group contains no process of another
+//! program.
+
+use disco_model::{base::ids::NodeId, cluster::share::Share};
+use std::{
+    fs::{self, File},
+    io::{self, BufRead, BufReader, ErrorKind},
+    path::{Path, PathBuf},
+    sync::Mutex,
+    thread,
+    time::{Duration, Instant},
+};
+
+/// The leaf group for the processes of this program.
+pub(super) const OWN_LEAF: &str = "disco-daemon";
+/// Part of the name of every group for a `disco exec` program, which runs in a task's environment.
+pub(crate) const EXEC: &str = ".exec";
+/// The period of cpu.max, in microseconds.
+const PERIOD_US: u64 = 100_000;
+/// A group may still list a process shortly after the process has exited. These constants say how long to wait for the process to
+/// disappear, and how often to check.
+const SETTLED_WITHIN: Duration = Duration::from_millis(200);
+const SETTLES_IN: Duration = Duration::from_millis(2);
+/// A task that runs as root may create groups inside its own group, to any depth. These constants limit how many levels we search, and how
+/// many processes we list at once.
+const LEVELS_MAX: usize = 16;
+const MEMBERS_MAX: usize = 4096;
+/// The kernel refuses a smaller quota (`min_cfs_quota_period`).
+const QUOTA_US_MIN: u64 = 1_000;
+
+/// The node's group, which contains the groups of its tasks.
+#[derive(Debug)]
+pub struct Cgroups {
+    base: PathBuf,
+    tasks: PathBuf,
+    /// Locked while a task's group is created or the node's empty group is removed: the two must not happen at the same time.
+    /// Holds the limits of the node's group.
+    turn: Mutex<Share>,
+}
+
+/// The controllers for the limits of tasks. A machine may have only one: Raspberry Pi OS turns off the memory controller.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Limits {
+    pub memory: bool,
+    pub cpu: bool,
+}
+
+impl Limits {
+    fn in_file(group: &Path, file: &str) -> Limits {
+        let text = fs::read_to_string(group.join(file)).unwrap_or_default();
+        let has = |wanted| text.split_whitespace().any(|word| word == wanted);
+        Limits { memory: has("memory"), cpu: has("cpu") }
+    }
+
+    pub(crate) fn any(self) -> bool {
+        self.memory || self.cpu
+    }
+}
+
+impl Cgroups {
+    /// `None`: there is no v2 hierarchy, or this process may not create groups inside its own.
+    pub fn find(node: NodeId) -> Option<Cgroups> {
+        let mut base = own()?;
+        if base.ends_with(OWN_LEAF) {
+            base.pop();
+        }
+        let tasks = base.join(name_of(node));
+        Cgroups::below(base, tasks)
+    }
+
+    /// Manages the tasks' groups inside `base`, which must contain only tasks and processes of this program. `None`: `base` does not exist.
+    pub fn inside(base: &Path) -> Option<Cgroups> {
+        Cgroups::below(base.to_owned(), base.join("tasks"))
+    }
+
+    fn below(base: PathBuf, tasks: PathBuf) -> Option<Cgroups> {
+        let cgroups = Cgroups { tasks, base, turn: Mutex::default() };
+        cgroups.with_parent(|_| Ok(())).ok()?;
+        // An earlier runner may have left groups.
+        remove_empty(&cgroups.tasks);
+        Some(cgroups)
+    }
+
+    /// Limits the memory and the CPU time of all tasks together. `false`: this machine cannot do it.
+    pub(crate) fn set_share(&self, share: Share) -> bool {
+        *self.turn.lock().expect("no code that holds this lock can panic") = share;
+        if !share.is_set() {
+            return cap(&self.tasks, share);
+        }
+        let try_out = |tasks: &Path| {
+            let is_capped = cap(tasks, share);
+            // This fails while there are tasks.
+            let _ = fs::remove_dir(tasks);
+            Ok(is_capped)
+        };
+        self.with_parent(try_out).unwrap_or(false)
+    }
+
+    /// What can be limited here.
+    pub(crate) fn limits(&self) -> Limits {
+        self.with_parent(|_| Ok(Limits::in_file(&self.base, "cgroup.subtree_control"))).unwrap_or_default()
+    }
+
+    /// Creates a group with these limits, as far as they can be set. Returns the group's path, and whether all limits are in force.
+    ///
+    /// # Errors
+    /// The group cannot be created.
+    pub fn make(&self, name: &str, memory: Option<u64>, cpus_milli: Option<u32>) -> io::Result<(PathBuf, bool)> {
+        let leaf = self.tasks.join(name);
+        self.with_parent(|_| {
+            // A group left from an earlier start may contain other groups, and then it would accept no process.
+            remove_if_empty(&leaf);
+            match fs::create_dir(&leaf) {
+                Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+                _ => Ok(()),
+            }
+        })?;
+        let mut limited = true;
+        if let Some(bytes) = memory {
+            limited &= fs::write(leaf.join("memory.max"), bytes.to_string()).is_ok();
+            // Forbid swap. Otherwise a task at its limit would swap instead of being killed. Ignore errors, because the file does not exist
+            // on a machine without swap.
+            let _ = fs::write(leaf.join("memory.swap.max"), "0");
+        }
+        if let Some(milli) = cpus_milli {
+            limited &= fs::write(leaf.join("cpu.max"), quota(milli)).is_ok();
+        }
+        Ok((leaf, limited))
+    }
+
+    /// Limits the number of processes and threads in a group. `false`: this machine cannot do it.
+    pub(crate) fn limit_processes(&self, leaf: &Path, max: u32) -> bool {
+        let _turn = self.turn.lock().expect("no code that holds this lock can panic");
+        // The `pids` controller must be enabled in both groups above the leaf.
+        let pass = |group: &PathBuf| vacate(group).and_then(|()| fs::write(group.join("cgroup.subtree_control"), "+pids")).is_ok();
+        let passed = [&self.base, &self.tasks].into_iter().all(pass);
+        passed && fs::write(leaf.join("pids.max"), max.to_string()).is_ok()
+    }
+
+    /// Removes an empty group and the groups inside it. Also removes the node's group if no other group is left in it.
+    ///
+    /// # Errors
+    /// A process still runs in the group.
+    pub fn remove(&self, leaf: &Path) -> io::Result<()> {
+        let _turn = self.turn.lock().expect("no code that holds this lock can panic");
+        remove(leaf)?;
+        // Ignore an error: the kernel refuses this while the node's group contains another task's group, and then the group must stay.
+        let _ = fs::remove_dir(&self.tasks);
+        Ok(())
+    }
+
+    fn with_parent<T>(&self, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+        let share = self.turn.lock().expect("no code that holds this lock can panic");
+        if let Err(error) = fs::create_dir(&self.tasks)
+            && error.kind() != ErrorKind::AlreadyExists
+        {
+            return Err(error);
+        }
+        if pass_down(&self.base).is_ok() {
+            let _ = pass_down(&self.tasks);
+        }
+        // The group is removed with its last task, and loses its limits then.
+        if share.is_set() {
+            cap(&self.tasks, *share);
+        }
+        act(&self.tasks)
+    }
+}
+
+fn quota(cpus_milli: u32) -> String {
+    format!("{} {PERIOD_US}", (u64::from(cpus_milli) * PERIOD_US / 1000).max(QUOTA_US_MIN))
+}
+
+/// Sets or lifts the limits of the node's group. Returns whether those of `share` are in force.
+fn cap(tasks: &Path, share: Share) -> bool {
+    let set = |file, value: Option<String>| fs::write(tasks.join(file), value.as_deref().unwrap_or("max")).is_ok() || value.is_none();
+    set("memory.swap.max", share.memory.map(|_| "0".into()));
+    set("memory.max", share.memory.map(|bytes| bytes.to_string())) & set("cpu.max", share.cpus_milli.map(quota))
+}
+
+fn name_of(node: NodeId) -> String {
+    format!("disco-{node}")
+}
+
+/// Returns the node's group, which is the parent of the task's group `leaf`. Returns `None` if the parent's name shows that it is not this
+/// node's group.
+pub fn around(leaf: &Path, node: NodeId) -> Option<&Path> {
+    leaf.parent().filter(|group| group.ends_with(name_of(node)))
+}
+
+/// Removes the group of a task that has no processes left, and the groups that the task created inside it.
+///
+/// # Errors
+/// A process still runs in the group.
+pub fn remove(leaf: &Path) -> io::Result<()> {
+    let deadline = Instant::now() + SETTLED_WITHIN;
+    loop {
+        remove_inside(leaf, LEVELS_MAX);
+        match fs::remove_dir(leaf) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            // A killed process still counts as a member of the group until the kernel has switched away from it for the last time.
+            Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => thread::sleep(SETTLES_IN),
+            removed => return removed,
+        }
+    }
+}
+
+/// Removes those task groups of a node that contain no process. Then removes the node's group itself if it is empty.
+pub fn remove_empty(node: &Path) {
+    // The runner that started these programs (`disco exec`) is gone, so kill them. Only tasks survive their runner.
+    let of_exec = |leaf: &PathBuf| leaf.file_name().is_some_and(|name| name.to_string_lossy().contains(EXEC));
+    for leaf in inside(node).filter(of_exec) {
+        let _ = kill(&leaf).and_then(|()| remove(&leaf));
+    }
+    inside(node).for_each(|leaf| remove_if_empty(&leaf));
+    let _ = fs::remove_dir(node);
+}
+
+/// Removes a group with all groups inside it, but only if none of them contains a process. A running task therefore keeps even the empty
+/// groups that it has created inside its own group.
+fn remove_if_empty(leaf: &Path) {
+    if members(leaf).is_empty() {
+        remove_inside(leaf, LEVELS_MAX);
+        // The kernel refuses this if a process has appeared in the group meanwhile, and then the group must stay.
+        let _ = fs::remove_dir(leaf);
+    }
+}
+
+/// Removes the innermost groups first: a group that contains other groups cannot be removed.
+fn remove_inside(group: &Path, levels: usize) {
+    for inner in inside(group) {
+        if levels > 1 {
+            remove_inside(&inner, levels - 1);
+        }
+        let _ = fs::remove_dir(inner);
+    }
+}
+
+/// The groups directly inside a group; none if the group does not exist.
+fn inside(group: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(group).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
+}
+
+/// Gives a group's children the memory and cpu controllers, as far as the group has them.
+fn pass_down(group: &Path) -> io::Result<()> {
+    let available = Limits::in_file(group, "cgroup.controllers");
+    let wanted = match (available.memory, available.cpu) {
+        (true, true) => "+memory +cpu",
+        (true, false) => "+memory",
+        (false, true) => "+cpu",
+        (false, false) => return Err(io::Error::new(ErrorKind::Unsupported, "no memory and cpu controllers here")),
+    };
+    // An earlier release may have turned it into a group for threads.
+    if fs::read_to_string(group.join("cgroup.type")).is_ok_and(|kind| kind.trim() == "domain threaded") {
+        for group in self::inside(group).chain([group.to_owned()]) {
+            let _ = fs::write(group.join("cgroup.subtree_control"), "-cpu -pids");
+        }
+    }
+    if Limits::in_file(group, "cgroup.subtree_control") == available {
+        return Ok(());
+    }
+    vacate(group)?;
+    fs::write(group.join("cgroup.subtree_control"), wanted)
+}
+
+/// Moves this program's processes into a leaf. This must come before any controller: the kernel takes `+cpu` or `+pids` alone also beside
+/// processes, and turns the group into one for threads, below which no process can run.
+fn vacate(group: &Path) -> io::Result<()> {
+    // Only the root of the machine's groups has no type, and it may have processes.
+    let inside = if group.join("cgroup.type").exists() { fs::read_to_string(group.join("cgroup.procs"))? } else { String::new() };
+    if !inside.is_empty() {
+        if !inside.lines().all(|pid| is_our_program(pid) || !Path::new("/proc").join(pid).exists()) {
+            return Err(io::Error::new(ErrorKind::ResourceBusy, "the group has processes of other programs"));
+        }
+        let leaf = group.join(OWN_LEAF);
+        fs::create_dir_all(&leaf)?;
+        for pid in inside.lines() {
+            // A process that has ended meanwhile needs no group.
+            let _ = fs::write(leaf.join("cgroup.procs"), pid);
+        }
+        if !fs::read_to_string(group.join("cgroup.procs"))?.is_empty() {
+            return Err(io::Error::new(ErrorKind::ResourceBusy, "a process has just started in the group"));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the process `pid` runs the same program as this process. Compares only the file names, because after an upgrade the daemon and
+/// the runner may run different versions.
+fn is_our_program(pid: &str) -> bool {
+    let name = |pid: &str| {
+        let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
+        Some(path.file_name()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
+    };
+    // As the first process of a container, `discod` turns into `syscall::become_init`.
+    name(pid).is_some_and(|program| pid == "1" && program == "memfd:init" || name("self") == Some(program))
+}
+
+/// The folder of this process's own group; `None` if there is no v2 hierarchy.
+pub fn own() -> Option<PathBuf> {
+    let own = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let own = own.lines().find_map(|line| line.strip_prefix("0::"))?;
+    mounted_at(&fs::read_to_string("/proc/self/mountinfo").ok()?, own)
+}
+
+/// Where the group `own` is in the file system: proc_pid_mountinfo(5).
+fn mounted_at(mounts: &str, own: &str) -> Option<PathBuf> {
+    mounts.lines().find_map(|line| {
+        let (before, after) = line.split_once(" - ")?;
+        if after.split(' ').next() != Some("cgroup2") {
+            return None;
+        }
+        let mut fields = before.split(' ').skip(3);
+        let (root, at) = (fields.next()?, fields.next()?);
+        let below = own.strip_prefix(root.trim_end_matches('/'))?;
+        Some(Path::new(at).join(below.trim_start_matches('/')))
+    })
+}
+
+/// Lists the processes of a group and of the groups inside it, up to `MEMBERS_MAX`. The list is empty if the group does not exist.
+pub fn members(group: &Path) -> Vec<u32> {
+    let mut found = Vec::new();
+    gather(group, LEVELS_MAX, &mut found);
+    found
+}
+
+fn gather(group: &Path, levels: usize, found: &mut Vec<u32>) {
+    let room = MEMBERS_MAX - found.len();
+    // Read line by line: a task may have more processes than we want to keep in memory.
+    if let Ok(listed) = File::open(group.join("cgroup.procs")) {
+        let lines = BufReader::new(listed).lines().map_while(Result::ok);
+        found.extend(lines.filter_map(|line| line.parse::<u32>().ok()).take(room));
+    }
+    for inner in inside(group) {
+        if levels == 0 || found.len() == MEMBERS_MAX {
+            return;
+        }
+        gather(&inner, levels - 1, found);
+    }
+}
+
+/// Why the kernel killed a process of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OutOfMemory {
+    /// The group reached its limit.
+    Group,
+    /// All tasks together reached the share of the node.
+    Share,
+    /// The whole machine had no memory left, or an ancestor of this group reached its limit.
+    Machine,
+}
+
+/// Whether the kernel has killed a process of this group because memory ran out, and if so, which limit was reached.
+pub(crate) fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
+    let events = fs::read_to_string(group.join("memory.events")).unwrap_or_default();
+    let happened = |name: &str| events.lines().filter_map(|line| line.strip_prefix(name)).any(|count| count.trim() != "0");
+    // According to the kernel's cgroup-v2 documentation, `oom_kill` counts every kill for lack of memory, but `oom` increases only when
+    // this group has reached its own limit.
+    let of_all = fs::read_to_string(group.with_file_name("memory.events.local")).unwrap_or_default();
+    let above =
+        if of_all.lines().any(|line| line.starts_with("oom ") && line != "oom 0") { OutOfMemory::Share } else { OutOfMemory::Machine };
+    happened("oom_kill ").then(|| if happened("oom ") { OutOfMemory::Group } else { above })
+}
+
+/// Moves a process into a group. The move takes about 10 ms. For a new process, use `HeldChild::fork`: it is faster, because it starts the
+/// process directly in its group.
+///
+/// # Errors
+/// The group or the process does not exist, or this process may not move it there.
+pub fn enter(group: &Path, pid: u32) -> io::Result<()> {
+    fs::write(group.join("cgroup.procs"), pid.to_string())
+}
+
+/// Gives a group a tenth of the usual share of busy processors. `nice` counts only within a group, or without the controller.
+pub(crate) fn give_way(group: &Path) {
+    let _ = fs::write(group.join("cpu.weight"), "10");
+}
+
+/// Kills all processes of a group at once (Linux 5.14).
+///
+/// # Errors
+/// The kernel has no `cgroup.kill`, or this process may not write to it.
+pub fn kill(group: &Path) -> io::Result<()> {
+    fs::write(group.join("cgroup.kill"), "1")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_own_group_is_found_under_its_mount() {
+        let mounts =
+            "25 30 0:23 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n42 25 0:39 / /sys/fs/cgroup/unified rw shared:1 - cgroup2 cgroup2 rw\n";
+        assert_eq!(mounted_at(mounts, "/a/b"), Some(PathBuf::from("/sys/fs/cgroup/unified/a/b")));
+        assert_eq!(mounted_at(mounts, "/"), Some(PathBuf::from("/sys/fs/cgroup/unified/")));
+        let in_a_container = "42 25 0:39 /box /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
+        assert_eq!(mounted_at(in_a_container, "/box/a"), Some(PathBuf::from("/sys/fs/cgroup/a")));
+        assert_eq!(mounted_at("25 30 0:23 / / rw - ext4 x rw\n", "/"), None);
+    }
+
+    #[test]
+    fn each_controller_is_used_without_the_other() {
+        for (available, passed) in
+            [("cpuset cpu io pids\n", "+cpu"), ("memory pids\n", "+memory"), ("cpu memory\n", "+memory +cpu"), ("pids\n", "")]
+        {
+            let group = tempfile::tempdir().expect("a temporary folder");
+            fs::write(group.path().join("cgroup.controllers"), available).expect("the disk works");
+            assert_eq!(pass_down(group.path()).is_ok(), !passed.is_empty());
+            assert_eq!(fs::read_to_string(group.path().join("cgroup.subtree_control")).unwrap_or_default(), passed);
+        }
+    }
+
+    #[test]
+    fn a_group_at_its_limit_is_told_from_a_machine_without_memory() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let table = [
+            ("low 0\nhigh 0\nmax 9\noom 0\noom_kill 0\n", None),
+            ("low 0\nhigh 0\nmax 9\noom 2\noom_kill 1\n", Some(OutOfMemory::Group)),
+            ("low 0\nhigh 0\nmax 0\noom 0\noom_kill 1\n", Some(OutOfMemory::Machine)),
+            ("", None),
+        ];
+        for (events, reason) in table {
+            fs::write(folder.path().join("memory.events"), events).expect("the disk works");
+            assert_eq!(ran_out_of_memory(folder.path()), reason, "{events:?}");
+        }
+    }
+
+    #[test]
+    fn a_group_is_removed_with_its_subgroups_unless_a_process_runs_in_it() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let node = folder.path().join("node");
+        for made in ["1/a/b/c", "1/d", "2", "3/a/b", "3/c"] {
+            fs::create_dir_all(node.join(made)).expect("the disk works");
+        }
+        // The kernel refuses to remove a group that contains a process. The test imitates this with a folder that contains a file.
+        fs::write(node.join("3/a/b/cgroup.procs"), "7\n8\n").expect("the disk works");
+        assert_eq!(members(&node.join("3")), [7, 8]);
+        assert_eq!(members(&node.join("1")), [0; 0]);
+        remove_empty(&node);
+        assert!(node.join("3/c").exists(), "a running task must keep its groups");
+        assert!(!node.join("1").exists() && !node.join("2").exists());
+        fs::remove_file(node.join("3/a/b/cgroup.procs")).expect("the disk works");
+        remove(&node.join("3")).expect("nothing runs in it");
+        remove_empty(&node);
+        assert!(!node.exists());
+    }
+}

@@ -1,0 +1,161 @@
+//! Encodes changes of interfaces, addresses and routes: rtnetlink(7).
+
+use super::socket::{Attributes, Message, NEW, REPLACE};
+use rustix::net::{AddressFamily, SocketType, netdevice::name_to_index, socket};
+use std::{
+    fs::File,
+    io,
+    net::{IpAddr, Ipv4Addr},
+    os::fd::AsRawFd,
+};
+
+/// The index of `lo`, the first interface of each namespace.
+pub(in crate::container) const LOOPBACK: u32 = 1;
+/// Routing tables. The kernel looks into `LOCAL` first.
+const MAIN: u8 = 254;
+pub(in crate::container) const LOCAL: u8 = 255;
+/// Types of messages.
+const NEW_LINK: u16 = 16;
+const DELETE_LINK: u16 = 17;
+const NEW_ADDRESS: u16 = 20;
+const DELETE_ADDRESS: u16 = 21;
+const NEW_ROUTE: u16 = 24;
+const DELETE_ROUTE: u16 = 25;
+const NEW_NEIGHBOUR: u16 = 28;
+pub(in crate::container) const NEW_RULE: u16 = 32;
+const NEW_DISCIPLINE: u16 = 36;
+/// Attributes of an interface.
+const HARDWARE_ADDRESS: u16 = 1;
+const NAME: u16 = 3;
+const MTU: u16 = 4;
+const QUEUE_LENGTH: u16 = 13;
+const LINK_INFO: u16 = 18;
+const NAMESPACE: u16 = 28;
+/// A type of route.
+const PROHIBIT: u8 = 8;
+
+/// A pair of interfaces: `name` here, and `eth0` in the network `other`. This end gets its hardware address from us. Otherwise udev changes
+/// the address a moment later (`MACAddressPolicy` in systemd.link(5)), and the other side may use the old one for up to a minute.
+pub(in crate::container) fn pair(name: &str, hardware: [u8; 6], other: &File, mtu: Option<u16>) -> Message {
+    let end = |name, up| Attributes::after(&interface(0, up)).text(NAME, name).with(MTU, &mtu.map_or(1500, u32::from).to_ne_bytes());
+    let inside = end("eth0", false).with(NAMESPACE, &other.as_raw_fd().to_ne_bytes());
+    let info = Attributes::default().text(1, "veth").nest(2, Attributes::default().nest(1, inside));
+    Message::new(NEW_LINK, NEW, end(name, true).with(HARDWARE_ADDRESS, &hardware).nest(LINK_INFO, info))
+}
+
+pub(in crate::container) fn up(index: u32) -> Message {
+    Message::new(NEW_LINK, 0, Attributes::after(&interface(index, true)))
+}
+
+pub(in crate::container) fn no_interface(index: u32) -> Message {
+    Message::new(DELETE_LINK, 0, Attributes::after(&interface(index, false)))
+}
+
+pub(in crate::container) fn queue_length(index: u32, packets: u32) -> Message {
+    Message::new(NEW_LINK, 0, Attributes::after(&interface(index, false)).with(QUEUE_LENGTH, &packets.to_ne_bytes()))
+}
+
+/// Lets packets go straight to the interface, without a queueing discipline.
+pub(in crate::container) fn no_discipline(index: u32) -> Message {
+    const ROOT: [u8; 4] = [0xff; 4];
+    // `struct tcmsg`.
+    Message::new(
+        NEW_DISCIPLINE,
+        REPLACE,
+        Attributes::after([[0; 4], index.to_ne_bytes(), [0; 4], ROOT, [0; 4]].as_flattened()).text(1, "noqueue"),
+    )
+}
+
+/// A neighbour that needs no ARP.
+pub(in crate::container) fn neighbour(index: u32, address: Ipv4Addr, hardware: [u8; 6]) -> Message {
+    const PERMANENT: u16 = 0x80;
+    // `struct ndmsg`.
+    let fixed = [&[2, 0, 0, 0][..], &index.to_ne_bytes(), &PERMANENT.to_ne_bytes(), &[0; 2]].concat();
+    Message::new(NEW_NEIGHBOUR, REPLACE, Attributes::after(&fixed).with(1, &address.octets()).with(2, &hardware))
+}
+
+/// A route to the /16 of `own`, with `own` as its source. Without an interface, the route refuses.
+pub(in crate::container) fn route_to_range(index: Option<u32>, own: Ipv4Addr) -> Message {
+    let [first, second, ..] = own.octets();
+    let header = |scope, kind| Attributes::after(&[2, 16, 0, 0, MAIN, 3, scope, kind, 0, 0, 0, 0]).with(1, &[first, second, 0, 0]);
+    let route = index.map_or_else(|| header(0, PROHIBIT), |index| header(253, 1).with(4, &index.to_ne_bytes()));
+    Message::new(NEW_ROUTE, REPLACE, route.with(7, &own.octets()))
+}
+
+/// A route to the /16 of `own` through a gateway.
+pub(in crate::container) fn route_to_range_via(index: u32, own: Ipv4Addr, gateway: Ipv4Addr) -> Message {
+    let [first, second, ..] = own.octets();
+    let route = Attributes::after(&[2, 16, 0, 0, MAIN, 3, 0, 1, 0, 0, 0, 0]).with(1, &[first, second, 0, 0]);
+    Message::new(NEW_ROUTE, REPLACE, route.with(4, &index.to_ne_bytes()).with(5, &gateway.octets()))
+}
+
+pub(in crate::container) fn no_route(to: IpAddr) -> Message {
+    const ANY_SCOPE: u8 = 255;
+    Message::new(DELETE_ROUTE, 0, route_header(MAIN, to, ANY_SCOPE, 0))
+}
+
+pub(in crate::container) fn index_of(name: &str) -> io::Result<u32> {
+    Ok(name_to_index(socket(AddressFamily::INET, SocketType::DGRAM, None)?, name)?)
+}
+
+/// `struct ifinfomsg`.
+fn interface(index: u32, up: bool) -> Vec<u8> {
+    let up = u32::from(up).to_ne_bytes();
+    [&[0; 4][..], &index.to_ne_bytes(), &up, &up].concat()
+}
+
+/// The address family's number, and the address as bytes.
+fn parts(address: IpAddr) -> (u8, Vec<u8>) {
+    match address {
+        IpAddr::V4(address) => (2, address.octets().to_vec()),
+        IpAddr::V6(address) => (10, address.octets().to_vec()),
+    }
+}
+
+/// Gives an interface a single address (/32 or /128). An IPv6 address skips duplicate detection and is usable at once, because no other
+/// interface can have it.
+pub(in crate::container) fn address(index: u32, own: IpAddr) -> Message {
+    Message::new(NEW_ADDRESS, REPLACE, address_header(index, own))
+}
+
+/// Also removes the routes that have this address as their source.
+pub(in crate::container) fn no_address(index: u32, own: IpAddr) -> Message {
+    Message::new(DELETE_ADDRESS, 0, address_header(index, own))
+}
+
+fn address_header(index: u32, own: IpAddr) -> Attributes {
+    const NO_CHECK: u8 = 2;
+    let (family, bytes) = parts(own);
+    let (length, flags) = if own.is_ipv4() { (32, 0) } else { (128, NO_CHECK) };
+    // `struct ifaddrmsg`.
+    let fixed = [&[family, length, flags, 0][..], &index.to_ne_bytes()].concat();
+    Attributes::after(&fixed).with(2, &bytes).with(1, &bytes)
+}
+
+/// A route to one address through this interface. An unspecified address means all addresses.
+pub(in crate::container) fn route(index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
+    route_in(MAIN, index, to, gateway)
+}
+
+pub(in crate::container) fn route_in(table: u8, index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
+    // An IPv4 neighbour has the scope `link` (253).
+    let scope = if gateway.is_some() || to.is_ipv6() { 0 } else { 253 };
+    let mut attributes = route_header(table, to, scope, 1).with(4, &index.to_ne_bytes());
+    if let Some(gateway) = gateway {
+        attributes = attributes.with(5, &parts(gateway).1);
+    }
+    Message::new(NEW_ROUTE, REPLACE, attributes)
+}
+
+/// A route that blocks this address: programs that try to reach it get an error at once.
+pub(in crate::container) fn refuse(address: IpAddr) -> Message {
+    Message::new(NEW_ROUTE, REPLACE, route_header(MAIN, address, 0, PROHIBIT))
+}
+
+/// `struct rtmsg`, with the destination.
+fn route_header(table: u8, to: IpAddr, scope: u8, kind: u8) -> Attributes {
+    let (family, bytes) = parts(to);
+    let length = if to.is_unspecified() { 0 } else { bytes.len() as u8 * 8 };
+    let attributes = Attributes::after(&[family, length, 0, 0, table, 3, scope, kind, 0, 0, 0, 0]);
+    if to.is_unspecified() { attributes } else { attributes.with(1, &bytes) }
+}

@@ -1,0 +1,165 @@
+//! Sets of nftables, for IPv4: a rule looks a packet up in one, or notes the packet there.
+
+use super::{
+    expressions::{IPV4, Rule, message, verdict_go_to},
+    socket::{Attributes, CREATE, Message, attributes, each, find},
+};
+use rustix::net::netlink::NETFILTER;
+use std::{io, time::Duration};
+
+/// Types of messages.
+const NEW_SET: u16 = 9;
+const NEW_ELEMENTS: u16 = 12;
+const GET_ELEMENTS: u16 = 13;
+const DELETE_ELEMENTS: u16 = 14;
+/// The first register of four bytes.
+const KEY: u32 = 8;
+/// An attribute holds at most 64 KB.
+const ELEMENTS_AT_ONCE: usize = 512;
+
+/// A part of a key. An address is its number; see [`port`] and [`protocol`] for the others.
+#[derive(Clone, Copy)]
+pub(in crate::container) enum Field {
+    /// The address under this mask.
+    Source(u32),
+    Destination(u32),
+    Protocol,
+    SourcePort,
+    Port,
+}
+
+/// The mask for a whole address.
+pub(in crate::container) const WHOLE: u32 = u32::MAX;
+
+pub(in crate::container) fn port(port: u16) -> u32 {
+    u32::from(port) << 16
+}
+
+pub(in crate::container) fn protocol(udp: bool) -> u32 {
+    (if udp { 17 } else { 6 }) << 24
+}
+
+#[derive(Clone, Copy)]
+pub(in crate::container) struct Set<'a, const N: usize> {
+    pub table: &'a str,
+    pub name: &'a str,
+    pub key: [Field; N],
+}
+
+/// What a rule does with the element for its packet.
+#[derive(Clone, Copy)]
+pub(in crate::container) enum Note {
+    /// Counts the packet. The element expires as from its first packet.
+    First = 0,
+    /// Counts the packet. The element expires as from this packet.
+    Newest = 1,
+    Forget = 2,
+}
+
+/// An element that rules have made.
+pub(in crate::container) struct Noted<const N: usize> {
+    pub key: [u32; N],
+    pub packets: u64,
+    pub expires_in: Duration,
+}
+
+impl<const N: usize> Set<'_, N> {
+    pub(in crate::container) fn make(self, keys: impl IntoIterator<Item = [u32; N]>) -> Vec<Message> {
+        self.filled(self.declare(0, |set| set), keys.into_iter().map(element))
+    }
+
+    pub(in crate::container) fn replace(self, keys: impl IntoIterator<Item = [u32; N]>) -> Vec<Message> {
+        // A delete message that names no elements empties the set.
+        self.filled(message(DELETE_ELEMENTS, 0, IPV4, |list| self.named(list)), keys.into_iter().map(element))
+    }
+
+    /// Makes a map from keys to chains, for [`Rule::go_by`].
+    pub(in crate::container) fn make_map(self, chains: impl IntoIterator<Item = ([u32; N], String)>) -> Vec<Message> {
+        const MAP: u32 = 8;
+        const OF_VERDICTS: u32 = 0xffff_ff00;
+        let elements = chains.into_iter().map(|(key, chain)| element(key).nest(2, verdict_go_to(&chain)));
+        self.filled(self.declare(MAP, |set| set.number(6, OF_VERDICTS)), elements)
+    }
+
+    /// Makes a set for [`Rule::note`].
+    pub(in crate::container) fn make_for_notes(self, elements_max: u32, kept: Duration) -> Message {
+        const EXPIRING_AND_CHANGED_BY_RULES: u32 = 0x30;
+        const SWEPT_EVERY_MS: u32 = 60_000;
+        let (size, kept) = (Attributes::default().number(1, elements_max), (kept.as_millis() as u64).to_be_bytes());
+        self.declare(EXPIRING_AND_CHANGED_BY_RULES, |set| set.nest(9, size).with(11, &kept).number(12, SWEPT_EVERY_MS))
+    }
+
+    /// # Errors
+    /// As netlink(7).
+    pub(in crate::container) fn notes(self) -> io::Result<Vec<Noted<N>>> {
+        let read = |(_, element): (u16, &[u8])| {
+            let number = |path| Some(u64::from_be_bytes(*find(element, path)?.first_chunk()?));
+            let key: [[u8; 4]; N] = find(element, &[1, 1])?.as_chunks().0.try_into().ok()?;
+            Some(Noted { key: key.map(u32::from_be_bytes), packets: number(&[7, 2, 2])?, expires_in: Duration::from_millis(number(&[5])?) })
+        };
+        let mut notes = Vec::new();
+        each(NETFILTER, message(GET_ELEMENTS, 0, IPV4, |list| self.named(list)), |answer| {
+            notes.extend(attributes(find(&answer[4..], &[3]).unwrap_or_default()).into_iter().filter_map(read));
+        })?;
+        Ok(notes)
+    }
+
+    fn named(self, attributes: Attributes) -> Attributes {
+        attributes.text(1, self.table).text(2, self.name)
+    }
+
+    fn declare(self, flags: u32, more: impl FnOnce(Attributes) -> Attributes) -> Message {
+        // Only `nft list` reads the type.
+        let of_field = |field: &Field| match field {
+            Field::Source(_) | Field::Destination(_) => 7,
+            Field::Protocol => 12,
+            Field::SourcePort | Field::Port => 13,
+        };
+        let kind = self.key.iter().fold(0, |kind, field| kind << 6 | of_field(field));
+        message(NEW_SET, CREATE, IPV4, |set| more(self.named(set).number(3, flags).number(4, kind).number(5, 4 * N as u32).number(10, 1)))
+    }
+
+    fn filled(self, first: Message, elements: impl Iterator<Item = Attributes>) -> Vec<Message> {
+        let (mut messages, mut elements) = (vec![first], elements.peekable());
+        while elements.peek().is_some() {
+            let some = elements.by_ref().take(ELEMENTS_AT_ONCE).fold(Attributes::default(), |all, one| all.nest(1, one));
+            messages.push(message(NEW_ELEMENTS, CREATE, IPV4, |list| self.named(list).nest(3, some)));
+        }
+        messages
+    }
+}
+
+fn element<const N: usize>(key: [u32; N]) -> Attributes {
+    Attributes::default().nest(1, Attributes::default().with(1, key.map(u32::to_be_bytes).as_flattened()))
+}
+
+impl Rule {
+    pub(in crate::container) fn among<const N: usize>(self, set: Set<N>) -> Rule {
+        self.load(&set.key).add("lookup", Attributes::default().text(1, set.name).number(2, KEY))
+    }
+
+    /// Continues in the chain that the map has for the packet, if any.
+    pub(in crate::container) fn go_by<const N: usize>(self, map: Set<N>) -> Rule {
+        self.load(&map.key).add("lookup", Attributes::default().text(1, map.name).number(2, KEY).number(3, 0))
+    }
+
+    pub(in crate::container) fn note<const N: usize>(self, set: Set<N>, note: Note) -> Rule {
+        let counter = Attributes::default().text(1, "counter");
+        self.load(&set.key).add("dynset", Attributes::default().text(1, set.name).number(3, note as u32).number(4, KEY).nest(7, counter))
+    }
+
+    fn load(self, key: &[Field]) -> Rule {
+        key.iter().zip(KEY..).fold(self, |rule, (field, register)| {
+            let to = Attributes::default().number(1, register);
+            let (base, offset, length, mask) = match *field {
+                Field::Source(mask) => (1, 12, 4, mask),
+                Field::Destination(mask) => (1, 16, 4, mask),
+                Field::Protocol => return rule.add("meta", to.number(2, 16)),
+                Field::SourcePort => (2, 0, 2, WHOLE),
+                Field::Port => (2, 2, 2, WHOLE),
+            };
+            let rule = rule.add("payload", to.number(2, base).number(3, offset).number(4, length));
+            if mask == WHOLE { rule } else { rule.masked_in(register, mask.to_be_bytes()) }
+        })
+    }
+}

@@ -1,0 +1,192 @@
+//! Asks the kernel for changes to network interfaces and to nftables: netlink(7).
+
+use rustix::net::{self, AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, netlink::SocketAddrNetlink};
+use std::io::{self, ErrorKind};
+
+/// Flags of a message. `REQUEST` marks a request, and `ACKNOWLEDGE` asks the kernel for an answer. `CREATE` creates the object if it is
+/// missing. `NEW` creates the object, and fails if it exists.
+const REQUEST: u16 = 1;
+const ACKNOWLEDGE: u16 = 4;
+pub(super) const CREATE: u16 = 0x400;
+pub(in crate::container) const NEW: u16 = 0x600;
+/// Creates the object, or replaces it.
+pub(super) const REPLACE: u16 = 0x500;
+/// An attribute that contains others.
+const NESTED: u16 = 0x8000;
+/// The message type of an acknowledgement or an error (`NLMSG_ERROR`).
+const ANSWER: u16 = 2;
+const HEADER_BYTES: usize = 16;
+
+/// Attributes in the order in which they were added.
+#[derive(Clone, Debug, Default)]
+pub(in crate::container) struct Attributes(Vec<u8>);
+
+impl Attributes {
+    /// Starts a list of attributes that is preceded by the fixed-size structure `fixed`.
+    pub(in crate::container) fn after(fixed: &[u8]) -> Attributes {
+        Attributes(fixed.to_vec())
+    }
+
+    pub(in crate::container) fn with(mut self, kind: u16, value: &[u8]) -> Attributes {
+        let length = u16::try_from(value.len() + 4).expect("attributes are small");
+        self.0.extend(length.to_ne_bytes());
+        self.0.extend(kind.to_ne_bytes());
+        self.0.extend(value);
+        self.0.resize(self.0.len().next_multiple_of(4), 0);
+        self
+    }
+
+    pub(in crate::container) fn text(self, kind: u16, value: &str) -> Attributes {
+        self.with(kind, &[value.as_bytes(), &[0]].concat())
+    }
+
+    /// Adds a number in network byte order, as nftables expects.
+    pub(in crate::container) fn number(self, kind: u16, value: u32) -> Attributes {
+        self.with(kind, &value.to_be_bytes())
+    }
+
+    pub(crate) fn nest(self, kind: u16, inner: Attributes) -> Attributes {
+        self.with(kind | NESTED, &inner.0)
+    }
+}
+
+/// One request.
+#[derive(Clone, Debug)]
+pub(in crate::container) struct Message {
+    kind: u16,
+    flags: u16,
+    attributes: Attributes,
+}
+
+impl Message {
+    /// `attributes` must begin with the fixed-size structure for this kind of message.
+    pub(in crate::container) fn new(kind: u16, flags: u16, attributes: Attributes) -> Message {
+        Message { kind, flags, attributes }
+    }
+
+    fn encode(&self, acknowledge: bool, into: &mut Vec<u8>) {
+        let length = u32::try_from(HEADER_BYTES + self.attributes.0.len()).expect("messages are small");
+        let flags = self.flags | REQUEST | if acknowledge { ACKNOWLEDGE } else { 0 };
+        into.extend(length.to_ne_bytes());
+        into.extend(self.kind.to_ne_bytes());
+        into.extend(flags.to_ne_bytes());
+        into.extend([0; 8]);
+        into.extend(&self.attributes.0);
+    }
+}
+
+/// Sends all messages in one datagram, and waits for the answers. `protocol`: `None` for interfaces, addresses and routes.
+///
+/// # Errors
+/// The first error that the kernel returns.
+pub(in crate::container) fn ask(protocol: Option<Protocol>, messages: &[Message]) -> io::Result<()> {
+    send(protocol, messages, messages.len())
+}
+
+/// Like [`ask`], but the kernel carries out either all of the messages or none. The first message must begin the batch, and the last
+/// one must end it.
+///
+/// # Errors
+/// As [`ask`].
+pub(crate) fn ask_together(protocol: Protocol, messages: &[Message]) -> io::Result<()> {
+    // Ask for only one answer, because many answers could overflow the socket's buffer.
+    send(Some(protocol), messages, messages.len() - 2)
+}
+
+/// `last` is the index of the only message that the kernel must acknowledge. If `last` equals the number of messages, the kernel must
+/// acknowledge all messages.
+fn send(protocol: Option<Protocol>, messages: &[Message], last: usize) -> io::Result<()> {
+    let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
+    let (mut bytes, mut expected) = (Vec::new(), 0);
+    for (index, message) in messages.iter().enumerate() {
+        let answered = last == messages.len() || index == last;
+        expected += usize::from(answered);
+        message.encode(answered, &mut bytes);
+    }
+    if bytes.len() > 64 * 1024 {
+        // The kernel refuses a datagram that is larger than the socket's buffer.
+        net::sockopt::set_socket_send_buffer_size_force(&socket, bytes.len())
+            .or_else(|_| net::sockopt::set_socket_send_buffer_size(&socket, bytes.len()))?;
+    }
+    net::sendto(&socket, &bytes, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    let mut buffer = vec![0; 16 * 1024];
+    while expected > 0 {
+        let (length, _) = net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
+        let mut rest = &buffer[..length];
+        while let Some((kind, error, next)) = answer(rest) {
+            if kind == ANSWER {
+                if error != 0 {
+                    return Err(io::Error::from_raw_os_error(-error));
+                }
+                expected -= 1;
+            }
+            rest = next;
+        }
+        if !rest.is_empty() {
+            return Err(ErrorKind::InvalidData.into());
+        }
+    }
+    Ok(())
+}
+
+/// Asks for a list. Returns each answer without its header.
+///
+/// # Errors
+/// As netlink(7).
+pub(super) fn list(protocol: Protocol, message: Message) -> io::Result<Vec<Vec<u8>>> {
+    let mut found = Vec::new();
+    each(protocol, message, |answer| found.push(answer.to_vec())).map(|()| found)
+}
+
+/// Like [`list`], for a list that may be too long to keep.
+///
+/// # Errors
+/// As netlink(7).
+pub(in crate::container) fn each(protocol: Protocol, mut message: Message, mut take: impl FnMut(&[u8])) -> io::Result<()> {
+    const ALL: u16 = 0x300;
+    const DONE: u16 = 3;
+    let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol))?;
+    let mut bytes = Vec::new();
+    message.flags |= ALL;
+    message.encode(false, &mut bytes);
+    net::sendto(&socket, &bytes, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    let mut buffer = vec![0; 64 * 1024];
+    loop {
+        let (length, _) = net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
+        let mut rest = &buffer[..length];
+        while let Some((kind, error, next)) = answer(rest) {
+            match kind {
+                DONE => return Ok(()),
+                ANSWER => return Err(io::Error::from_raw_os_error(-error)),
+                _ => take(&rest[HEADER_BYTES..rest.len() - next.len()]),
+            }
+            rest = next;
+        }
+    }
+}
+
+/// The attributes in an answer: their types and values.
+pub(in crate::container) fn attributes(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
+    let mut found = Vec::new();
+    while let Some([low, high, first, second]) = bytes.first_chunk() {
+        let length = usize::from(u16::from_ne_bytes([*low, *high]));
+        let Some(value) = bytes.get(4..length) else { break };
+        // The two highest bits are flags.
+        found.push((u16::from_ne_bytes([*first, *second]) & 0x3fff, value));
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    found
+}
+
+/// The value of a nested attribute. `path` has the types, the outermost first.
+pub(in crate::container) fn find<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+    path.iter().try_fold(bytes, |bytes, wanted| Some(attributes(bytes).into_iter().find(|(kind, _)| kind == wanted)?.1))
+}
+
+/// The type and the error number of the first answer, and what follows it.
+fn answer(bytes: &[u8]) -> Option<(u16, i32, &[u8])> {
+    let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
+    let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
+    let error = i32::from_ne_bytes(bytes.get(HEADER_BYTES..HEADER_BYTES + 4)?.try_into().ok()?);
+    Some((kind, error, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
+}

@@ -1,0 +1,210 @@
+//! Connects a container's network, and leads ports of the node to it.
+
+use super::{
+    cleanup, firewall,
+    switch::{Plug, SharedSwitch, Switch},
+    tables,
+    tables::{Callers, Door},
+    veth::{GATEWAY, Link, name_of},
+};
+use crate::{
+    container::{
+        error::cannot,
+        netlink::namespace::network_of,
+        plan::{Network, Plan},
+    },
+    record::{Switched, TaskFile, Tasks, all_in},
+    setup::{context::Stage, ports::Reserved},
+};
+use disco_model::{
+    base::ids::NodeId,
+    network::{network_options::NetworkOptions, table::Attachment},
+    services::{
+        service::{PortSpec, ServiceSpec},
+        task::{TaskNumber, TaskOrder},
+    },
+};
+use disco_os::own_address::is_own;
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::Path,
+};
+
+/// Connects a new container with the switch.
+pub(in crate::container) fn plug_in(
+    switch: &SharedSwitch,
+    stage: &Stage,
+    order: &TaskOrder,
+    plug: Plug,
+    host: IpAddr,
+) -> Result<Switched, String> {
+    let (mut switch, address) = (switch.lock(), plug.address);
+    let hint = switch
+        .plug_in(order.number, also_for_containers(plug, &order.spec, host), &options_of(order), host)
+        .map_err(cannot("connect its network"))?;
+    note_firewall(stage, hint);
+    for (port, at) in order.spec.ports.iter().filter_map(|port| port.public.zip(port.address())) {
+        // The kernel translates neither between the families nor from ::1.
+        if at.is_ipv6() && (at.is_loopback() || !switch.has_ipv6()) {
+            stage.note(&format!("port {port} is not open at {at} on this node, which cannot lead that address to a container: use IPv4"));
+        }
+    }
+    Ok(Switched { address, attachment: if switch.has_tun() { Attachment::Routed } else { Attachment::Proxied }, host: host.to_string() })
+}
+
+/// Tells the switch of a running container that an earlier runner has started.
+pub(crate) fn adopt(switch: &mut Switch, task: &TaskFile) -> io::Result<()> {
+    let (Some(switched), Some(address)) = (&task.switched, task.order.address) else { return Ok(()) };
+    let host = switched.host.parse().map_err(io::Error::other)?;
+    switch.adopt(
+        task.number(),
+        also_for_containers(Plug { pid: task.pid, address, doors: doors(task) }, &task.order.spec, host),
+        &options_of(&task.order),
+        host,
+    )
+}
+
+/// Plans for the network of the task `owner`. Returns that network, and its place in the switch.
+pub(in crate::container) fn join(plan: &mut Plan, tasks: &Tasks, owner: TaskNumber) -> Result<(File, Option<Switched>), String> {
+    const MISSING: &str = "the task whose network it shares does not run";
+    if plan.root.is_rootless {
+        return Err("sharing the network of another service needs root on this node".into());
+    }
+    let owner = tasks.read(owner).ok().flatten().ok_or(MISSING)?;
+    // Check after opening, so that the id cannot be that of another process.
+    let network = network_of(owner.pid).ok().filter(|_| owner.process().alive().unwrap_or(false)).ok_or(MISSING)?;
+    if owner.network.is_some() || !owner.has_own_network() {
+        return Err(format!("{} has no address in the cluster's network: restart its service", owner.id()));
+    }
+    plan.root.network = owner.switched.as_ref().map_or(Network::Off, |switched| Network::Member(switched.address));
+    let domain = plan.root.surroundings.network.take().and_then(|own| own.domain);
+    plan.root.surroundings.network = Some(NetworkOptions { domain, ..options_of(&owner.order) });
+    Ok((network, owner.switched))
+}
+
+/// Makes the machine forward the packets of a container without an address.
+pub(in crate::container) fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), String> {
+    let Some(link) = link else { return Ok(()) };
+    let name = cleanup::table_of(task);
+    tables::make(&name, link, &doors(task), None, &[]).map_err(cannot("connect its network (nftables)"))?;
+    note_firewall(stage, firewall::let_through(&name_of(link.number), &name));
+    Ok(())
+}
+
+fn note_firewall(stage: &Stage, trouble: Option<String>) {
+    if let Some(trouble) = trouble {
+        stage.note(&format!("the containers of this node have trouble with the network: {trouble}"));
+    }
+}
+
+/// Does `connect` again where a firewall's reload has undone it, or everywhere if it `renews`. `folder`: the runner's.
+pub(crate) fn reconnect(folder: &Path, renews: bool) -> io::Result<()> {
+    for mut task in all_in(folder)? {
+        let lives = || task.process().alive().unwrap_or(false);
+        let link = task.network.as_ref().and_then(|it| Some(Link::to(it.own.as_ref()?.parse().ok()?, it.address.parse().ok()?)));
+        let Some(link) = link.filter(|_| lives()) else { continue };
+        let name = cleanup::table_of(&task);
+        if renews || !tables::exist(&name, link) {
+            tables::make(&name, link, &doors(&task), None, &[])?;
+        }
+        link.forward()?;
+        firewall::let_through(&name_of(link.number), &name);
+        // It may have ended meanwhile, and been cleaned up before these rules were made.
+        if !lives() {
+            cleanup::clean(&mut task);
+        }
+    }
+    Ok(())
+}
+
+fn options_of(order: &TaskOrder) -> NetworkOptions {
+    order.spec.container.as_ref().and_then(|container| container.network_options()).cloned().unwrap_or_default()
+}
+
+/// Chooses where the search for a free address begins, so that different tasks and nodes begin at different places.
+pub(in crate::container) fn spread(task: u64, node: NodeId) -> u16 {
+    let mixed = (task ^ node.0.rotate_left(17)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (mixed >> 48) as u16
+}
+
+/// Returns the address at which a port is opened. A public port is opened at all of the machine's addresses of the same family as `host`
+/// (for IPv6, `doors_of` adds IPv4; for IPv4, `discod links` adds IPv6). Any other port is opened only at `host`, the address that other nodes use. If `host` is a loopback address, all ports
+/// are opened only at `host`, because several such nodes share one machine.
+pub(in crate::container) fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
+    if let Some(at) = port.at.as_ref().filter(|_| port.public.is_some()) {
+        return at.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
+    }
+    match host {
+        host if host.is_loopback() || port.public.is_none() => host,
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// The ports to forward to the container. The list is empty if a relay holds the ports, or if the container uses the node's network.
+fn doors(task: &TaskFile) -> Vec<Door> {
+    let host = task.network.as_ref().map(|network| &network.address).or(task.switched.as_ref().map(|switched| &switched.host));
+    let host = host.and_then(|host| host.parse().ok());
+    host.map_or_else(Vec::new, |host| doors_of(&task.order.spec, &task.ports, host))
+}
+
+/// A node on a person's own machine opens ports only at loopback addresses, which no container reaches. So the switch also opens the
+/// public ones at the address that containers have for the machine, unless a person has confined them with `at`.
+fn also_for_containers(mut plug: Plug, spec: &ServiceSpec, host: IpAddr) -> Plug {
+    let hairpin = spec.container.as_ref().and_then(|container| container.surroundings.as_ref()?.hairpin).is_some();
+    let is_free = |door: &Door| hairpin || spec.ports.iter().any(|port| port.public == Some(door.port) && port.at.is_none());
+    let is_public = |door: &&Door| door.address.is_loopback() && door.callers == Callers::Everybody && is_free(door);
+    let public = plug.doors.iter().filter(|_| host.is_loopback()).filter(is_public);
+    let more: Vec<Door> = public.map(|door| Door { address: GATEWAY.into(), ..*door }).collect();
+    plug.doors.extend(more);
+    plug
+}
+
+/// `ports`: the node's port for each declared one.
+pub(in crate::container) fn doors_of(spec: &ServiceSpec, ports: &BTreeMap<u16, u16>, host: IpAddr) -> Vec<Door> {
+    let closed = spec.closed_ports();
+    let door = |port: &PortSpec| {
+        let (outside, callers) = match port.public {
+            Some(public) => (public, Callers::Everybody),
+            None => (*ports.get(&port.port)?, if closed.contains(&port.port) { Callers::Nobody } else { Callers::Private }),
+        };
+        Some(Door { address: address_of(port, host), port: outside, udp: port.udp, inside: port.port, callers })
+    };
+    let with_ipv4 = |(port, door): (&PortSpec, Door)| {
+        let has_both = port.at.is_none() && door.address == Ipv6Addr::UNSPECIFIED;
+        [door].into_iter().chain(has_both.then_some(Door { address: Ipv4Addr::UNSPECIFIED.into(), ..door }))
+    };
+    let doors = spec.ports.iter().filter_map(|port| Some((port, door(port)?))).flat_map(with_ipv4);
+    // A port at the address of another machine must not catch the packets for that machine.
+    doors.filter(|door| door.address == host || is_own(door.address)).collect()
+}
+
+/// Reserves the node's ports that lead to a container, so that no other program gets them.
+pub(crate) fn reserve(task: &TaskFile) -> Reserved {
+    Reserved::new(doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn public_ports_are_at_all_addresses_of_a_machine_of_its_own() {
+        let port = |public| PortSpec { port: 80, public, udp: false, at: None, scope: None };
+        let host = |text: &str| text.parse::<IpAddr>().expect("an address");
+        for (address, public, expected) in [
+            ("10.0.0.5", Some(80), "0.0.0.0"),
+            ("10.0.0.5", None, "10.0.0.5"),
+            ("127.9.0.2", Some(80), "127.9.0.2"),
+            ("fd00::5", Some(80), "::"),
+        ] {
+            assert_eq!(address_of(&port(public), host(address)), host(expected), "{address} {public:?}");
+        }
+        let starts: BTreeSet<u16> = (1..=100).map(|task| spread(task, NodeId(7))).collect();
+        assert!(starts.len() > 95, "different tasks should begin at different places: {}", starts.len());
+    }
+}

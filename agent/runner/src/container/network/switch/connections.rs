@@ -1,0 +1,111 @@
+//! Reads and deletes the connections that the kernel tracks in this thread's network (linux/netfilter/nfnetlink_conntrack.h).
+
+use super::{super::tables::Door, policy::Call};
+use crate::container::netlink::{
+    socket,
+    socket::{Attributes, Message, find},
+};
+use disco_model::network::table::Address;
+use rustix::net::netlink::NETFILTER;
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+};
+
+/// Types of messages.
+const GET: u16 = 1 << 8 | 1;
+const DELETE: u16 = 1 << 8 | 2;
+/// Attributes.
+const ORIGINAL: u16 = 1;
+const REPLY: u16 = 2;
+const TCP_STATE: [u16; 3] = [4, 1, 1];
+const MARK: u16 = 8;
+/// States of TCP.
+const SYN_SENT: u8 = 1;
+const SYN_RECEIVED: u8 = 2;
+const ESTABLISHED: u8 = 3;
+const LAST_ACK: u8 = 6;
+
+pub(super) struct Connection {
+    /// The own and the other end, as the caller's socket has them and as the target's socket has them.
+    pub ends: [(SocketAddr, SocketAddr); 2],
+    pub mark: u32,
+    tcp_state: Option<u8>,
+}
+
+impl Connection {
+    fn read(attributes: &[u8]) -> Option<Connection> {
+        let end = |tuple: &[u8], end: u16| {
+            let ip = match find(tuple, &[1, 1 + end]) {
+                Some(ip) => IpAddr::from(*ip.first_chunk::<4>()?),
+                None => IpAddr::from(*find(tuple, &[1, 3 + end])?.first_chunk::<16>()?),
+            };
+            let port = find(tuple, &[2, 2 + end]).and_then(<[u8]>::first_chunk);
+            Some(SocketAddr::new(ip, port.map_or(0, |port| u16::from_be_bytes(*port))))
+        };
+        let ends = |way| find(attributes, &[way]).and_then(|tuple| end(tuple, 0).zip(end(tuple, 1)));
+        let mark = find(attributes, &[MARK]).and_then(<[u8]>::first_chunk).map_or(0, |mark| u32::from_be_bytes(*mark));
+        Some(Connection {
+            ends: [ends(ORIGINAL)?, ends(REPLY)?],
+            mark,
+            tcp_state: find(attributes, &TCP_STATE).and_then(<[u8]>::first).copied(),
+        })
+    }
+
+    /// Whether it is TCP, and neither side has closed it.
+    pub(super) fn is_open(&self) -> bool {
+        self.tcp_state == Some(ESTABLISHED)
+    }
+
+    /// Whether it is TCP, and a program may still wait for data on it.
+    pub(super) fn may_be_awaited(&self) -> bool {
+        matches!(self.tcp_state, Some(SYN_RECEIVED..=LAST_ACK))
+    }
+
+    fn can_move(&self) -> bool {
+        self.tcp_state.is_none_or(|state| state == SYN_SENT)
+    }
+
+    /// `None` for IPv6.
+    pub(super) fn call(&self) -> Option<Call> {
+        let address = |end: SocketAddr| if let IpAddr::V4(ip) = end.ip() { Some(Address::from(ip)) } else { None };
+        let [(caller, asked), (target, _)] = self.ends;
+        Some(Call { caller: address(caller)?, asked: address(asked)?, target: address(target)?, can_move: self.can_move() })
+    }
+}
+
+pub(super) fn each(mut take: impl FnMut(&Connection)) -> io::Result<()> {
+    forget(|connection| {
+        take(connection);
+        false
+    })
+}
+
+/// Deletes the connections that `is_meant` chooses.
+pub(super) fn forget(mut is_meant: impl FnMut(&Connection) -> bool) -> io::Result<()> {
+    let mut deletions = Vec::new();
+    socket::each(NETFILTER, Message::new(GET, 0, Attributes::after(&[0; 4])), |answer| {
+        let (header, attributes) = answer.split_at(4);
+        if Connection::read(attributes).is_some_and(|connection| is_meant(&connection)) {
+            let named = |tuple| Attributes::after(&[header[0], 0, 0, 0]).nest(ORIGINAL, Attributes::after(tuple));
+            deletions.extend(find(attributes, &[ORIGINAL]).map(|tuple| Message::new(DELETE, 0, named(tuple))));
+        }
+    })?;
+    for some in deletions.chunks(64) {
+        // One may have expired meanwhile. The kernel still deletes the others.
+        let _ = socket::ask(Some(NETFILTER), some);
+    }
+    Ok(())
+}
+
+/// Lets the connections to these ports choose their way anew, as far as they can. `is_own`: whether an address is one of this network.
+pub(super) fn forget_movable(doors: &[&Door], is_own: impl Fn(IpAddr) -> bool) -> io::Result<()> {
+    if doors.is_empty() {
+        return Ok(());
+    }
+    forget(|connection| {
+        let asked = connection.ends[0].1;
+        let is_for = |door: &&Door| door.port == asked.port() && door.udp == connection.tcp_state.is_none();
+        connection.can_move() && doors.iter().any(is_for) && is_own(asked.ip())
+    })
+}

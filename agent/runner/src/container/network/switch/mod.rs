@@ -1,0 +1,270 @@
+//! The node's switch: a network namespace in which the kernel routes, balances and checks the packets of containers.
+//!
+//! Each container's `eth0` leads there. So do the machine, and a TUN device whose packets `discod links` carries to other nodes. That
+//! process also sends the orders. The switch works on while no process of the node runs.
+//!
+//! The methods of [`Switch`] block their thread.
+
+mod connections;
+mod frame;
+mod policy;
+mod port_mappings;
+mod rules;
+mod sockets;
+mod traffic;
+
+pub(crate) use frame::remove;
+
+use self::{frame::Frame, policy::Policy, port_mappings::Lead};
+use super::tables::{Callers, Door};
+use crate::container::netlink::{
+    namespace::{abort, inside, network_of},
+    routes,
+    socket::ask,
+};
+use disco_model::{
+    base::address_range::AddressRange,
+    network::{
+        network_options::NetworkOptions,
+        switch::{ForwardedPort, SwitchOrder, Traffic},
+        table::Address,
+    },
+    services::task::TaskNumber,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, ErrorKind},
+    net::IpAddr,
+    os::fd::OwnedFd,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+/// The interfaces: to the machine, to other nodes, and the beginnings of the names for containers. `TASKS` covers `INTERNAL` too.
+const UPLINK: &str = "eth0";
+const NODES: &str = "nodes";
+const TASKS: &str = "task";
+const INTERNAL: &str = "task-in";
+/// The proxy listens at the name server's address.
+const PROXY_PORT: u16 = 1;
+
+/// A container in the switch.
+pub(in crate::container) struct Plug {
+    pub pid: u32,
+    pub address: Address,
+    pub doors: Vec<Door>,
+}
+
+#[derive(Clone)]
+pub(crate) struct SharedSwitch(Arc<Mutex<Switch>>, Trouble);
+
+/// What keeps the containers from the network. It has its own lock, because work on the switch can take seconds.
+type Trouble = Arc<Mutex<Option<String>>>;
+
+impl SharedSwitch {
+    /// `folder`: the runner's.
+    pub(crate) fn find(folder: PathBuf) -> SharedSwitch {
+        let (frame, trouble) = (Frame::find(&folder), Trouble::default());
+        let switch = Switch { folder, is_inherited: frame.is_some(), frame, trouble: trouble.clone(), ..Switch::default() };
+        SharedSwitch(Arc::new(Mutex::new(switch)), trouble)
+    }
+
+    pub(crate) fn trouble(&self) -> Option<String> {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(in crate::container) fn lock(&self) -> MutexGuard<'_, Switch> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Does `work` on a helper thread.
+    pub(crate) async fn with<T: Send + 'static>(&self, work: impl FnOnce(&mut Switch) -> T + Send + 'static) -> T {
+        let switch = self.clone();
+        disco_os::helpers::unblock(move || work(&mut switch.lock())).await
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Switch {
+    /// The runner's.
+    folder: PathBuf,
+    frame: Option<Frame>,
+    /// An earlier runner has made the frame, so its containers are connected.
+    is_inherited: bool,
+    plugs: BTreeMap<TaskNumber, Plug>,
+    /// The addresses of ended containers. The kernel keeps such a network, with its route, until its last data is sent.
+    left: BTreeSet<Address>,
+    policy: Policy,
+    forwarded: Vec<Lead>,
+    /// What the rules have. `None`: not known.
+    leads: Option<Vec<Lead>>,
+    served: Vec<OwnedFd>,
+    /// As in the last order.
+    closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
+    nodes: Vec<AddressRange>,
+    trouble: Trouble,
+}
+
+impl Switch {
+    pub(crate) fn exists(&self) -> bool {
+        self.frame.is_some()
+    }
+
+    pub(crate) fn has_tun(&self) -> bool {
+        self.frame.as_ref().is_some_and(Frame::has_tun)
+    }
+
+    pub(super) fn has_ipv6(&self) -> bool {
+        self.frame.as_ref().is_some_and(|frame| frame.uplink().address_6.is_some())
+    }
+
+    /// Connects a new container. Returns a hint if the machine's firewall may be in its way. `host`: the node's address on its machine.
+    pub(in crate::container) fn plug_in(
+        &mut self,
+        task: TaskNumber,
+        plug: Plug,
+        options: &NetworkOptions,
+        host: IpAddr,
+    ) -> io::Result<Option<String>> {
+        self.provide(plug.address.range(), host)?.plug_in(&network_of(plug.pid)?, plug.pid, plug.address, options)?;
+        self.left.remove(&plug.address);
+        self.plugs.insert(task, plug);
+        self.mend()
+    }
+
+    /// Like `plug_in`, for a container that an earlier runner has started. Call `mend` after the last one.
+    pub(in crate::container) fn adopt(&mut self, task: TaskNumber, plug: Plug, options: &NetworkOptions, host: IpAddr) -> io::Result<()> {
+        if !self.is_inherited {
+            return self.plug_in(task, plug, options, host).map(drop);
+        }
+        self.plugs.insert(task, plug);
+        Ok(())
+    }
+
+    /// Closes the ports of an ended container. Its interface is left to the kernel, so that its last packets still arrive.
+    pub(crate) fn unplug(&mut self, task: TaskNumber) -> io::Result<()> {
+        let Some(plug) = self.plugs.remove(&task) else { return Ok(()) };
+        self.left.insert(plug.address);
+        self.open_doors()
+    }
+
+    /// Removes the switch, unless a container is in it.
+    pub(crate) fn remove_if_empty(&mut self) {
+        if self.plugs.is_empty() {
+            remove(&self.folder);
+            *self = Switch { folder: self.folder.clone(), trouble: self.trouble.clone(), ..Switch::default() };
+            self.note(None);
+        }
+    }
+
+    /// Makes sure that the machine has the rules for the switch. Returns a hint if its firewall may still be in the way.
+    pub(crate) fn mend(&mut self) -> io::Result<Option<String>> {
+        let mended = self.open_doors().and_then(|()| {
+            self.frame.as_ref().map_or(Ok(None), |frame| port_mappings::mend(frame, self.leads.as_deref().unwrap_or_default(), &self.nodes))
+        });
+        self.note(mended.as_ref().map_or_else(|error| Some(error.to_string()), Clone::clone));
+        mended
+    }
+
+    fn note(&self, trouble: Option<String>) {
+        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
+    }
+
+    /// What follows `LinkAnswer::Switch`.
+    pub(crate) fn descriptors(&mut self, own: Address, host: IpAddr) -> io::Result<Vec<OwnedFd>> {
+        self.provide(own, host)?;
+        self.mend()?;
+        if self.served.is_empty() {
+            self.served = self.inside(sockets::served)?;
+        }
+        self.served.iter().map(OwnedFd::try_clone).chain(self.has_tun().then(|| self.inside(sockets::to_nodes))).collect()
+    }
+
+    /// See `LinkRequest::Sockets`.
+    pub(crate) fn sockets(&self, count: u8, for_visitors: bool) -> io::Result<Vec<OwnedFd>> {
+        self.inside(|| (0..count).map(|_| sockets::to_tasks(for_visitors)).collect())
+    }
+
+    pub(crate) fn traffic(&self) -> io::Result<Vec<Traffic>> {
+        if self.exists() { self.inside(|| traffic::read(&self.policy)) } else { Ok(Vec::new()) }
+    }
+
+    pub(crate) fn follow(&mut self, order: &SwitchOrder) -> io::Result<()> {
+        let policy = Policy::new(order).map_err(io::Error::other)?;
+        if policy != self.policy {
+            let frame = self.frame.as_mut().ok_or(ErrorKind::NotConnected)?;
+            if frame.own().range() != policy.own.range() {
+                self.leads = None;
+            }
+            frame.set_own(&self.folder, policy.own)?;
+            self.inside(|| rules::follow(&policy))?;
+            self.policy = policy;
+            // The rules hold without this, so the order counts as carried out.
+            if let Err(error) = self.forget_outdated() {
+                log::warn!("cannot end the connections of tasks that are gone: {error}");
+            }
+        }
+        let lead = |port: &ForwardedPort| {
+            let (address, callers) = (port.at.ip().into(), Callers::Everybody);
+            let door = Door { address, port: port.public.number, udp: port.public.udp, inside: port.port, callers };
+            Some((door, order.table.members.get(&port.target)?.takers.clone()))
+        };
+        self.closed_ports.clone_from(&order.closed_ports);
+        if self.nodes != order.nodes {
+            (self.nodes, self.leads) = (order.nodes.clone(), None);
+        }
+        self.forwarded = order.forwarded.iter().filter_map(lead).collect();
+        self.open_doors()
+    }
+
+    /// Waiting SYNs and datagrams move to another task only when the kernel has forgotten their connection.
+    fn forget_outdated(&mut self) -> io::Result<()> {
+        let running: BTreeMap<Address, u32> = self.plugs.values().map(|plug| (plug.address, plug.pid)).collect();
+        let moved: Vec<Address> = self.left.iter().filter(|left| self.policy.elsewhere.contains(left)).copied().collect();
+        self.left.retain(|left| !moved.contains(left));
+        let mut broken = BTreeSet::new();
+        self.inside(|| {
+            // Mostly the kernel has removed the route already.
+            moved.iter().filter(|at| !running.contains_key(at)).for_each(|at| drop(ask(None, &[routes::no_route(at.ip().into())])));
+            connections::forget(|connection| {
+                let is_outdated = connection.call().is_some_and(|call| self.policy.outdates(call, |at| running.contains_key(&at)));
+                broken.extend(connection.ends.into_iter().filter(|_| is_outdated && connection.may_be_awaited()));
+                is_outdated
+            })
+        })?;
+        if broken.is_empty() {
+            return Ok(());
+        }
+        let tell_programs = || abort(|own, other| broken.contains(&(own, other)));
+        let concerned = running.iter().filter(|(address, _)| broken.iter().any(|(own, _)| own.ip() == address.ip()));
+        concerned.filter_map(|(_, pid)| network_of(*pid).ok()).try_for_each(|network| inside(&network, tell_programs))?;
+        self.inside(tell_programs)
+    }
+
+    fn open_doors(&mut self) -> io::Result<()> {
+        let as_ordered = |task: &TaskNumber, door: &Door| match self.closed_ports.get(task) {
+            Some(closed) if door.callers != Callers::Everybody => {
+                Door { callers: if closed.contains(&door.inside) { Callers::Nobody } else { Callers::Private }, ..*door }
+            }
+            _ => *door,
+        };
+        let plugs = self.plugs.iter().rev();
+        let of_plugs = plugs.flat_map(|(task, plug)| plug.doors.iter().map(move |door| (as_ordered(task, door), vec![plug.address])));
+        let leads: Vec<Lead> = of_plugs.chain(self.forwarded.iter().cloned()).collect();
+        if let Some(frame) = self.frame.as_ref().filter(|_| self.leads.as_ref() != Some(&leads)) {
+            port_mappings::open(frame, &leads, self.leads.take().as_deref(), &self.nodes)?;
+            self.leads = Some(leads);
+        }
+        Ok(())
+    }
+
+    /// `own` counts only for a new switch, and until its first order.
+    fn provide(&mut self, own: Address, host: IpAddr) -> io::Result<&Frame> {
+        let frame = self.frame.take().map_or_else(|| Frame::make(&self.folder, own, host), Ok)?;
+        Ok(self.frame.insert(frame))
+    }
+
+    fn inside<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        inside(&self.frame.as_ref().ok_or(ErrorKind::NotConnected)?.network, work)
+    }
+}

@@ -1,0 +1,157 @@
+//! Who may call whom, and where an address leads: a `SwitchOrder` in terms of addresses alone. No I/O.
+
+use disco_model::network::{
+    switch::SwitchOrder,
+    table::{Address, BLOCKS, Member, Port, RANGE_MASK},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Policy {
+    pub own: Address,
+    /// The seats on this node, and on others.
+    pub here: BTreeSet<Address>,
+    pub elsewhere: BTreeSet<Address>,
+    pub direct: BTreeSet<Address>,
+    /// The blocks of each service that has takers, and these takers.
+    pub balanced: Vec<(Vec<Address>, Vec<Address>)>,
+    /// The blocks of caller and target.
+    pub links: BTreeSet<(Address, Address)>,
+    /// Blocks that may all call each other.
+    pub networks: BTreeSet<BTreeSet<Address>>,
+    pub public: BTreeSet<(Address, Port)>,
+    pub proxied: BTreeSet<(Address, u16)>,
+}
+
+/// A connection that the kernel tracks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Call {
+    pub caller: Address,
+    /// The address that the caller has named, and the one that its packets go to.
+    pub asked: Address,
+    pub target: Address,
+    /// It can go on with another task: it is not TCP, or has had no answer yet.
+    pub can_move: bool,
+}
+
+impl Policy {
+    /// # Errors
+    /// The order has an address where it may not be. The sender has fewer rights than the runner, so this is checked.
+    pub(super) fn new(order: &SwitchOrder) -> Result<Policy, String> {
+        let (mut policy, members) = (Policy { own: order.table.own, ..Policy::default() }, &order.table.members);
+        let mut networks: BTreeMap<&str, BTreeSet<Address>> = BTreeMap::new();
+        for (name, member) in members {
+            policy.check(member).map_err(|address| format!("{address} cannot be an address of the service {name}"))?;
+            for seat in &member.seats {
+                if seat.node == order.node { &mut policy.here } else { &mut policy.elsewhere }.insert(seat.address);
+                policy.direct.extend(seat.is_direct.then_some(seat.address));
+            }
+            if !member.takers.is_empty() {
+                policy.balanced.push((member.blocks.clone(), member.takers.clone()));
+            }
+            member.networks.keys().for_each(|network| networks.entry(network).or_default().extend(&member.blocks));
+            for &block in &member.blocks {
+                let targets = member.links.values().filter_map(|target| members.get(target)).chain([member]);
+                policy.links.extend(targets.flat_map(|target| &target.blocks).map(|target| (block, *target)));
+                policy.public.extend(member.public_ports.iter().map(|port| (block, *port)));
+                policy.proxied.extend(order.proxied.get(name).into_iter().flatten().map(|port| (block, *port)));
+            }
+        }
+        policy.networks = networks.into_values().collect();
+        Ok(policy)
+    }
+
+    fn check(&self, member: &Member) -> Result<(), Address> {
+        let mut tasks = member.seats.iter().map(|seat| &seat.address).chain(&member.takers);
+        let odd_block = member.blocks.iter().find(|block| !self.is_in_blocks(**block) || block.block() != **block);
+        odd_block.or_else(|| tasks.find(|task| !member.blocks.contains(&task.block()))).map_or(Ok(()), |odd| Err(*odd))
+    }
+
+    pub(super) fn is_in_blocks(&self, address: Address) -> bool {
+        address.range() == self.own.range() && BLOCKS.contains(&(address.0 & !RANGE_MASK))
+    }
+
+    /// Whether the kernel must forget this connection, so that the rules see its next packet anew. `runs_here`: whether a container of
+    /// this node has an address, whatever the order says.
+    pub(super) fn outdates(&self, call: Call, runs_here: impl Fn(Address) -> bool) -> bool {
+        let Call { caller, asked, target, can_move } = call;
+        let is_gone = |at| self.is_in_blocks(at) && !self.here.contains(&at) && !self.elsewhere.contains(&at) && !runs_here(at);
+        if is_gone(caller) || is_gone(target) {
+            return true;
+        }
+        if !self.is_in_blocks(caller) || !self.is_in_blocks(asked) {
+            return false;
+        }
+        let leads_there = || {
+            if self.direct.contains(&asked) { asked == target } else { self.balanced.iter().any(|(_, takers)| takers.contains(&target)) }
+        };
+        !self.allows(caller.block(), asked.block()) || can_move && runs_here(caller) && !leads_there()
+    }
+
+    fn allows(&self, caller: Address, target: Address) -> bool {
+        self.links.contains(&(caller, target)) || self.networks.iter().any(|blocks| blocks.contains(&caller) && blocks.contains(&target))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use disco_model::{
+        base::ids::NodeId,
+        network::table::{NetworkTable, Seat},
+    };
+
+    const fn at(offset: u32) -> Address {
+        Address(0x0a4d_0000 + offset)
+    }
+
+    /// `web` on this node calls `db`, whose task 0x413 takes over from 0x412. `other` is not linked.
+    fn order() -> SwitchOrder {
+        let seat = |offset, node, is_direct| Seat { address: at(offset), node: NodeId(node), is_direct, ..Seat::default() };
+        let member = |block, seats| Member { blocks: vec![at(block)], seats, ..Member::default() };
+        let web = Member { links: [("db".into(), "db".into())].into(), ..member(0x400, vec![seat(0x402, 1, true)]) };
+        let db = Member { takers: vec![at(0x413)], ..member(0x410, vec![seat(0x412, 2, false), seat(0x413, 2, true)]) };
+        let members = [("web".into(), web), ("db".into(), db), ("other".into(), member(0x420, vec![seat(0x422, 2, true)]))].into();
+        let table = NetworkTable { own: at(1), members, ..NetworkTable::default() };
+        SwitchOrder {
+            node: NodeId(1),
+            table,
+            proxied: BTreeMap::new(),
+            closed_ports: BTreeMap::new(),
+            nodes: Vec::new(),
+            forwarded: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_connection_ends_with_its_task_or_link_and_moves_only_if_it_can() {
+        let policy = Policy::new(&order()).expect("it is sound");
+        for (what, caller, asked, target, expected) in [
+            ("to a taker", 0x402, 0x411, 0x413, [false, false]),
+            ("balanced to a leaving task", 0x402, 0x411, 0x412, [false, true]),
+            ("straight to a leaving task", 0x402, 0x412, 0x412, [false, true]),
+            ("to an ended task", 0x402, 0x411, 0x414, [true, true]),
+            ("without a link", 0x402, 0x422, 0x422, [true, true]),
+            ("against the link", 0x413, 0x402, 0x402, [true, true]),
+            ("of the ingress", 0x001, 0x412, 0x412, [false, false]),
+            ("outward", 0x402, 0x1_0000, 0x1_0000, [false, false]),
+            ("outward, of a container that the order lacks", 0x432, 0x1_0000, 0x1_0000, [false, false]),
+            ("outward, of an ended task", 0x403, 0x1_0000, 0x1_0000, [true, true]),
+        ] {
+            let call = |can_move| Call { caller: at(caller), asked: at(asked), target: at(target), can_move };
+            let runs_here = |address| [at(0x402), at(0x432)].contains(&address);
+            assert_eq!([false, true].map(|can_move| policy.outdates(call(can_move), runs_here)), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn an_order_cannot_lead_a_service_to_foreign_addresses() {
+        let changes: [fn(&mut Member); 3] =
+            [|db| db.takers.push(at(0x402)), |db| db.blocks.push(at(0)), |db| db.blocks.push(Address(0xa9fe_a9f0))];
+        for change in changes {
+            let mut order = order();
+            change(order.table.members.get_mut("db").expect("it is a member"));
+            assert!(Policy::new(&order).is_err_and(|why| why.ends_with("of the service db")));
+        }
+    }
+}

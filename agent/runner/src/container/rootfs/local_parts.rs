@@ -1,0 +1,236 @@
+//! Prepares the part of a volume that stands for a file or folder beside cluster.js: makes it, delivers the user's changes, and lets the
+//! container's user write to it.
+//!
+//! The notes beside the volume list what was delivered last, for all of its parts together, because they may overlap. A moved or restored
+//! volume comes without notes. So each part also has the name of its layer in an extended attribute, and each folder has short digests
+//! of the files that were delivered into it.
+
+use crate::container::{
+    users::Who,
+    volumes::{
+        copy,
+        copy::Seen,
+        uploads::{Delivery, Listing, join},
+    },
+};
+use disco_model::{
+    base::codec,
+    services::{container::Part, task::HeldFiles},
+};
+use rustix::{
+    fs::{Mode, OFlags, ResolveFlags, XattrFlags, lgetxattr, lsetxattr, openat2},
+    mount::{OpenTreeFlags, open_tree},
+};
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    os::{fd::OwnedFd, unix::fs::MetadataExt},
+    path::{Path, PathBuf},
+};
+
+const DELIVERED: &str = "user.disco.delivered";
+/// The note with the [`Listing`] of the whole volume.
+const LISTING: &str = "listing";
+
+/// What a part needs from the node.
+pub(crate) struct OpenPart<'a> {
+    pub part: &'a Part,
+    /// As written in cluster.js.
+    pub written: &'a str,
+    pub service: &'a str,
+    /// The name of the layer with the user's files, and these files.
+    pub layer: Option<(&'a str, OwnedFd)>,
+    /// The files that were delivered last, if there may be no note about them.
+    pub first: Option<OwnedFd>,
+    /// The copy of the file that the task's predecessor had.
+    pub own_copy: Option<OwnedFd>,
+}
+
+/// Where the container gets a part.
+pub(in crate::container) struct Place<'a> {
+    pub volume: &'a Path,
+    pub notes: &'a Path,
+    /// The path in the container.
+    pub at: &'a Path,
+    /// The user that will write to it. `None`: the mount is read-only, or the user is unknown.
+    pub writer: Option<&'a Who>,
+}
+
+impl OpenPart<'_> {
+    /// Returns a mount of the part, and the changes that were not delivered.
+    pub(in crate::container) fn prepare(self, place: &Place) -> io::Result<(OwnedFd, Option<HeldFiles>)> {
+        let below = Path::new(&self.part.below);
+        let to = join(place.volume, below);
+        let folder = if self.part.is_file { below.parent().unwrap_or(below) } else { below };
+        let is_new = fs::symlink_metadata(&to).is_err() || fs::read_dir(&to).is_ok_and(|mut entries| entries.next().is_none());
+        make_folders(place.volume, folder)?;
+        let note = place.notes.join(format!("{:016x}", codec::fingerprint(self.part.below.as_bytes())));
+        let first = self.first.as_ref().map(Seen::new).transpose()?;
+        let took = place.notes.join(format!("{:016x}.took", codec::fingerprint(format!("{} {}", self.service, self.written).as_bytes())));
+        if let Some(own) = self.own_copy.as_ref().filter(|_| !took.exists()) {
+            let own = Seen::new(own)?;
+            // A copy that was never written must not take the place of one that another service has brought.
+            let is_written =
+                first.as_ref().map_or(Ok(true), |first| Ok::<_, io::Error>(!Listing::of(first)?.is_like(&Listing::of(&own)?)))?;
+            if is_written || fs::symlink_metadata(&to).is_err() {
+                copy::make_way(&own, &to).and_then(|()| copy::one(&own, &to, &fs::metadata(&*own)?)).and_then(|()| copy::sync(&to))?;
+            }
+            write_note(&took, b"")?;
+        }
+        let (mut held, mut owner) = (None, 0);
+        if let Some((layer, files)) = &self.layer {
+            let from = Seen::new(files)?;
+            owner = fs::metadata(&*from)?.uid();
+            held = self.deliver(layer, &from, place, &note, first.as_deref())?;
+        }
+        if let Some(who) = place.writer {
+            // Only the first service that writes may take the files from their owner. A later one would lock the first one out.
+            let claim = note.with_extension("claim");
+            let claimed = fs::read_to_string(&claim).unwrap_or_default();
+            let (service, user) = claimed.split_once(' ').unwrap_or((self.service, ""));
+            let owners = if service == self.service { vec![0, user.parse().unwrap_or(owner)] } else { vec![0] };
+            if !suit(&to, place.at, who, &owners, is_new)? {
+                eprintln!("disco: user {} cannot write to {}: it belongs to another user", who.uid, self.written);
+            }
+            if service == self.service && user != who.uid.to_string() {
+                fs::write(claim, format!("{service} {}", if who.uid == 0 { owner } else { who.uid }))?;
+            }
+        }
+        let opened = open_inside(place.volume, below)?;
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        Ok((open_tree(opened, "", flags)?, held))
+    }
+
+    /// Delivers the files `from` of this layer, unless they are there or would replace the service's own. `note` has the layer that the
+    /// part has got last, and is empty if that is not known.
+    fn deliver(&self, layer: &str, from: &Path, place: &Place, note: &Path, first: Option<&Path>) -> io::Result<Option<HeldFiles>> {
+        let (below, noted) = (Path::new(&self.part.below), fs::read_to_string(note).ok());
+        let (to, begun) = (join(place.volume, below), note.with_extension("begun"));
+        let is_missing = self.part.is_file && fs::symlink_metadata(&to).is_err();
+        let used = self
+            .part
+            .overwrite
+            .map(|agreed| place.notes.join(format!("{:016x}-{layer}.agreed", agreed.id ^ codec::fingerprint(self.written.as_bytes()))));
+        if !is_missing && noted.as_deref() == Some(layer) && !begun.exists() {
+            return Ok(None);
+        }
+        let (mut all, new) = (listing(&place.notes.join(LISTING)), Listing::of(from)?);
+        let mut last = all.part(below);
+        match (first, delivered(&to)) {
+            _ if is_missing => last = Listing::default(),
+            _ if noted.is_some() || last == new => {}
+            (_, Some(delivered)) if delivered == layer => last = new.clone(),
+            (Some(first), None) => last = Listing::of(first)?,
+            _ => Delivery { from, to: &to, last: &Listing::default(), new: &new }.recognize(&mut last)?,
+        }
+        if begun.exists() {
+            Delivery { from, to: &to, last: &last.clone(), new: &listing(&begun) }.note_arrived(&mut last)?;
+        }
+        let delivery = Delivery { from, to: &to, last: &last, new: &new };
+        let lost = if used.as_ref().is_some_and(|used| !used.exists()) { Vec::new() } else { delivery.losses()? };
+        let mut write_listing = |listing: &Listing| {
+            all.remove(below);
+            all.add(below, listing.clone());
+            write_note(&place.notes.join(LISTING), &codec::encode(&all))
+        };
+        write_listing(&last)?;
+        write_note(note, b"")?;
+        if !lost.is_empty() {
+            let shown = |name: &PathBuf| join(Path::new(self.written), name).to_string_lossy().into_owned();
+            let names = lost.iter().take(HeldFiles::NAMES_MAX).map(shown).collect();
+            return Ok(Some(HeldFiles { path: self.written.to_owned(), count: lost.len() as u64, names }));
+        }
+        write_note(&begun, &codec::encode(&new))?;
+        delivery.carry_out()?;
+        // Without extended attributes, the user is asked more often after a move.
+        let _ = lsetxattr(&to, DELIVERED, layer.as_bytes(), XattrFlags::empty());
+        write_listing(&new)?;
+        used.map_or(Ok(()), |used| write_note(&used, b""))?;
+        write_note(note, layer.as_bytes()).and_then(|()| fs::remove_file(begun))?;
+        Ok(None)
+    }
+}
+
+/// Another container may be changing the volume, so the kernel makes sure that no link leads out of it.
+fn open_inside(volume: &Path, below: &Path) -> io::Result<OwnedFd> {
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+    Ok(openat2(File::open(volume)?, Path::new(".").join(below), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?)
+}
+
+/// A volume whose files become a folder of another one.
+pub(crate) struct OpenMerge {
+    pub name: String,
+    pub files: OwnedFd,
+    pub notes: OwnedFd,
+    pub below: String,
+}
+
+impl OpenMerge {
+    /// Copies the files, unless the notes of the other volume say that this has happened.
+    pub(in crate::container) fn carry_out(&self, volume: &Path, notes: &Path) -> io::Result<()> {
+        let (done, below) = (notes.join(&self.name), Path::new(&self.below));
+        if done.exists() {
+            return Ok(());
+        }
+        let (from, to) = (Seen::new(&self.files)?, join(volume, below));
+        let is_new = fs::read_dir(&to).map_or(true, |mut entries| entries.next().is_none());
+        make_folders(volume, below)?;
+        if is_new { copy::folder(&from, &to) } else { copy::entries(&from, &to) }?;
+        copy::sync(&to)?;
+        let mut all = listing(&notes.join(LISTING));
+        all.add(below, listing(&Seen::new(&self.notes)?.join(LISTING)));
+        write_note(&notes.join(LISTING), &codec::encode(&all))?;
+        write_note(&done, b"")?;
+        File::open(notes)?.sync_all()
+    }
+}
+
+/// Without a readable note, every file that differs counts as the service's own.
+fn listing(note: &Path) -> Listing {
+    fs::read(note).ok().and_then(|bytes| codec::decode(&bytes).ok()).unwrap_or_default()
+}
+
+/// Makes a folder inside a volume, and those above it. Each gets the owner of the folder around it.
+fn make_folders(volume: &Path, below: &Path) -> io::Result<()> {
+    let mut path = volume.to_owned();
+    for part in below.components() {
+        let around = fs::metadata(&path)?;
+        path.push(part);
+        if fs::symlink_metadata(&path).is_err() {
+            fs::create_dir(&path).and_then(|()| copy::give(&path, None, (around.uid(), around.gid())))?;
+        }
+        open_inside(volume, path.strip_prefix(volume).unwrap_or(below))?;
+    }
+    Ok(())
+}
+
+/// On the user's machine, the files belong to whoever has made them. If the container could not write to them, those of `owners` go to
+/// the container's user. An image that starts as root shows by its own folder at this path which user it will switch to.
+/// Returns whether the container can write now.
+fn suit(to: &Path, at: &Path, who: &Who, owners: &[u32], is_new: bool) -> io::Result<bool> {
+    let about = fs::symlink_metadata(to)?;
+    let of_image = fs::metadata(at).ok().filter(|_| is_new && who.uid == 0).map(|like| (like.uid(), like.gid()));
+    let (uid, gid) = of_image.unwrap_or((who.uid, who.gid));
+    let user = Who { uid, gid, groups: [&who.groups[..], &[gid]].concat(), home: String::new() };
+    let needs = if about.is_dir() { 7 } else { 6 };
+    if about.uid() == uid || user.may(needs, (about.uid(), about.gid(), about.mode())) {
+        return Ok(true);
+    }
+    if owners.contains(&about.uid()) {
+        return copy::give(to, Some(about.uid()), (uid, gid)).map(|()| true);
+    }
+    Ok(who.uid == 0)
+}
+
+fn delivered(part: &Path) -> Option<String> {
+    let mut layer = [0; 64];
+    let length = lgetxattr(part, DELIVERED, &mut layer[..]).ok()?;
+    String::from_utf8(layer[..length].to_vec()).ok()
+}
+
+fn write_note(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let new = path.with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(bytes).and_then(|()| file.sync_all())?;
+    fs::rename(new, path)
+}

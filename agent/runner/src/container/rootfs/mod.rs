@@ -1,0 +1,10 @@
+//! A container's file system, built in its own namespaces: the root, devices and mounts.
+
+pub(super) mod cover;
+pub(super) mod declared_files;
+pub(super) mod devices;
+pub(super) mod etc_files;
+pub(super) mod hand_over;
+pub(super) mod local_parts;
+pub(super) mod mounts;
+pub(super) mod root;

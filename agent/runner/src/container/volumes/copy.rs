@@ -1,0 +1,193 @@
+//! Copies files into volumes, with their owners, modes and times.
+//!
+//! All of this runs after `pivot_root` and before /proc is mounted. A link that a service has put into its volume can then lead only to
+//! files of this container, never to files of the node.
+
+use rustix::{
+    fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr, lsetxattr, utimensat},
+    mount::{MoveMountFlags, UnmountFlags, move_mount, unmount},
+};
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, Metadata},
+    io::{self, ErrorKind, Read},
+    ops::Deref,
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::fs::{MetadataExt, lchown, symlink},
+    },
+    path::{Path, PathBuf},
+};
+
+/// What a file's name ends with after it has made way for another one.
+const ASIDE: &str = ".before-merge";
+/// The longest list of extended attributes, and the longest value, that the kernel hands out (xattr(7)).
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+
+/// An open mount, attached at a path of its own for as long as this value lives.
+pub(in crate::container) struct Seen(PathBuf);
+
+impl Seen {
+    pub(in crate::container) fn new(mount: &OwnedFd) -> io::Result<Seen> {
+        let path = PathBuf::from(format!("/dev/.disco-{}", mount.as_raw_fd()));
+        if File::from(mount.try_clone()?).metadata()?.is_dir() {
+            fs::create_dir(&path)?
+        } else {
+            fs::write(&path, "")?
+        }
+        move_mount(mount, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+        Ok(Seen(path))
+    }
+}
+
+impl Deref for Seen {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        &self.0
+    }
+}
+
+/// A panic ends the process before the container's program runs, which must not find the mount.
+impl Drop for Seen {
+    fn drop(&mut self) {
+        unmount(&self.0, UnmountFlags::DETACH).expect("it was attached");
+        let _ = fs::remove_dir(&self.0).or_else(|_| fs::remove_file(&self.0));
+    }
+}
+
+/// Copies the content of a folder into another one. A different file that is there already is renamed, not replaced. Leaves out
+/// folders on other devices, because only the image's own files belong in a volume.
+pub(in crate::container) fn folder(from: &Path, to: &Path) -> io::Result<()> {
+    let about = fs::metadata(from)?;
+    content(from, to, about.dev(), &mut BTreeMap::new())?;
+    attributes(&from.join("."), &to.join("."), &about)
+}
+
+/// Like [`folder`], but the folder `to` keeps its own owner and mode.
+pub(in crate::container) fn entries(from: &Path, to: &Path) -> io::Result<()> {
+    content(from, to, fs::metadata(from)?.dev(), &mut BTreeMap::new())
+}
+
+/// `linked`: where each file with several names was copied to.
+fn content(from: &Path, to: &Path, device: u64, linked: &mut BTreeMap<(u64, u64), PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let (from, to, about) = (entry.path(), to.join(entry.file_name()), entry.metadata()?);
+        if about.is_dir() && about.dev() == device {
+            make_folder(&to)?;
+            content(&from, &to, device, linked)?;
+            attributes(&from, &to, &about)?;
+        } else if about.is_file() || about.is_symlink() {
+            make_way(&from, &to)?;
+            match linked.get(&(about.dev(), about.ino())) {
+                Some(first) => fs::hard_link(first, &to)?,
+                None => one(&from, &to, &about)?,
+            }
+            if about.nlink() > 1 {
+                linked.insert((about.dev(), about.ino()), to);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Copies a file or a link to a path at which there is nothing.
+pub(in crate::container) fn one(from: &Path, to: &Path, about: &Metadata) -> io::Result<()> {
+    if about.is_symlink() {
+        symlink(fs::read_link(from)?, to)?;
+    } else {
+        io::copy(&mut File::open(from)?, &mut File::create_new(to)?)?;
+    }
+    attributes(from, to, about)
+}
+
+/// Makes sure that there is a real folder at this path. Returns whether it is new.
+pub(crate) fn make_folder(path: &Path) -> io::Result<bool> {
+    match fs::symlink_metadata(path) {
+        Ok(about) if about.is_dir() => return Ok(false),
+        Ok(_) => set_aside(path)?,
+        Err(_) => {}
+    }
+    fs::create_dir(path).map(|()| true)
+}
+
+/// Clears the path `to` for a copy of `from`. What is there is renamed, unless `from` has all of it: it is equal, or is what an
+/// interrupted copy has left.
+pub(crate) fn make_way(from: &Path, to: &Path) -> io::Result<()> {
+    let there = match fs::symlink_metadata(to) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        there => there?,
+    };
+    let is_contained = match (there.is_file(), fs::read_link(from)) {
+        (true, Err(_)) => begins_with(from, to)?,
+        (_, target) => target.ok().is_some_and(|target| fs::read_link(to).is_ok_and(|there| there == target)),
+    };
+    if is_contained { fs::remove_file(to) } else { set_aside(to) }
+}
+
+fn begins_with(whole: &Path, begin: &Path) -> io::Result<bool> {
+    let (mut whole, mut begin) = (File::open(whole)?, File::open(begin)?);
+    let (mut one, mut other) = (vec![0; 64 << 10], vec![0; 64 << 10]);
+    loop {
+        let length = begin.read(&mut one)?;
+        if length == 0 || whole.read_exact(&mut other[..length]).is_err() || one[..length] != other[..length] {
+            return Ok(length == 0);
+        }
+    }
+}
+
+fn set_aside(path: &Path) -> io::Result<()> {
+    let mut name = path.as_os_str().to_owned();
+    while fs::symlink_metadata(&name).is_ok() {
+        name.push(ASIDE);
+    }
+    eprintln!(
+        "disco: two folders became one, and both had {:?}: one is now {:?}",
+        path.file_name().unwrap_or_default(),
+        Path::new(&name).file_name().unwrap_or_default()
+    );
+    fs::rename(path, name)
+}
+
+/// Gives a file or folder, and all in it, to another user and group. With `owner`, only what belongs to that user changes.
+pub(in crate::container) fn give(path: &Path, owner: Option<u32>, (uid, gid): (u32, u32)) -> io::Result<()> {
+    let about = fs::symlink_metadata(path)?;
+    if about.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| give(&entry?.path(), owner, (uid, gid)))?;
+    }
+    // The folder itself comes last, so that an interrupted call is repeated.
+    if owner.is_none_or(|owner| owner == about.uid()) { lchown(path, Some(uid), Some(gid)) } else { Ok(()) }
+}
+
+/// Waits until the files are on the disk. Does not use syncfs(2), because that call also waits for everything that other programs write.
+pub(in crate::container) fn sync(path: &Path) -> io::Result<()> {
+    let about = fs::symlink_metadata(path)?;
+    if about.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| sync(&entry?.path()))?;
+    }
+    if about.is_dir() || about.is_file() { File::open(path)?.sync_all() } else { Ok(()) }
+}
+
+/// Gives `to` the owner, the mode, the extended attributes and the times of `from`.
+pub(in crate::container) fn attributes(from: &Path, to: &Path, about: &Metadata) -> io::Result<()> {
+    // chown(2) clears setuid and capabilities, so it comes first.
+    lchown(to, Some(about.uid()), Some(about.gid()))?;
+    if !about.is_symlink() {
+        fs::set_permissions(to, about.permissions())?;
+    }
+    if llistxattr(from, &mut [0_u8; 0][..]).is_ok_and(|length| length > 0) {
+        let (mut names, mut value) = (vec![0_u8; ATTRIBUTE_BYTES_MAX], vec![0_u8; ATTRIBUTE_BYTES_MAX]);
+        let length = llistxattr(from, &mut names[..])?;
+        let is_kept =
+            |name: &&[u8]| [&b"user."[..], b"system.posix_acl_", b"security.capability"].iter().any(|kind| name.starts_with(kind));
+        for name in names[..length].split(|byte| *byte == 0).filter(is_kept).filter(|name| !name.starts_with(b"user.overlay.")) {
+            let length = lgetxattr(from, name, &mut value[..])?;
+            lsetxattr(to, name, &value[..length], XattrFlags::empty())?;
+        }
+    }
+    let time = |seconds, nanoseconds: i64| Timespec { tv_sec: seconds, tv_nsec: nanoseconds as _ };
+    let times =
+        Timestamps { last_access: time(about.atime(), about.atime_nsec()), last_modification: time(about.mtime(), about.mtime_nsec()) };
+    Ok(utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}

@@ -1,0 +1,175 @@
+//! The folders of volumes: `volumes/CLUSTER/PROJECT/NAME.NUMBER` in the runner's folder.
+//!
+//! The path contains the cluster's id, because a machine may still have old volumes when it joins another cluster, and that cluster uses
+//! the same volume numbers.
+//!
+//! A new volume is filled from the image: it gets the owner, the mode and the content of the image's folder at the mount path. cluster.js
+//! can name other content instead. The volume has a temporary name until it is completely filled. Once a volume has its final name, it may
+//! be in use, so it is never filled again.
+
+use super::{copy, copy::Seen};
+use crate::{
+    container::error::cannot,
+    storage::{loop_volume, paths},
+};
+use disco_model::{
+    base::ids::ClusterId,
+    services::{runner::VOLUMES, service::is_name},
+};
+use rustix::{
+    fs::{FlockOperation, Mode, OFlags, flock},
+    io::Errno,
+};
+use std::{
+    fs::{self, DirBuilder, Metadata},
+    io::{self, ErrorKind},
+    os::{
+        fd::OwnedFd,
+        unix::fs::{DirBuilderExt, MetadataExt},
+    },
+    path::{Path, PathBuf},
+};
+
+/// The folder with the volumes of the first project, which has no name.
+pub(crate) const NO_PROJECT: &str = "_";
+
+/// A volume that has not yet been filled or given its final name.
+pub struct Unfilled {
+    /// The folder of the project's volumes, or the top of the volume's own file system.
+    around: OwnedFd,
+    name: String,
+    /// The volume's folder is locked, so that two containers do not fill it at the same time.
+    _locked: OwnedFd,
+}
+
+/// The folder with all volumes of a cluster. `runner`: the runner's folder.
+pub fn folder_of(runner: &Path, cluster: ClusterId) -> PathBuf {
+    runner.join(VOLUMES).join(cluster.to_string())
+}
+
+/// The folder of one volume. `name`: its full name.
+///
+/// # Errors
+/// The name is malformed. The error is a message for the user.
+pub fn path_of(runner: &Path, cluster: ClusterId, name: &str, number: u64) -> Result<PathBuf, String> {
+    let (project, folder) = names_of(name, Some(number))?;
+    let around = folder_of(runner, cluster).join(project);
+    Ok(around.join(stored_name(&around, &folder)))
+}
+
+/// The name under which the volume `NAME.NUMBER` is in the folder `around`. A renamed volume keeps its folder, so only the number counts.
+fn stored_name(around: &Path, name: &str) -> String {
+    let Some((_, number)) = name.split_once('.').filter(|_| fs::symlink_metadata(around.join(name)).is_err()) else { return name.into() };
+    let mut stored = fs::read_dir(around).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    stored.find(|other| other.split_once('.').is_some_and(|(first, last)| is_name(first) && last == number)).unwrap_or_else(|| name.into())
+}
+
+/// The name of the folder with all volumes of the project, and the name of the volume's folder in it. `name`: the volume's full name. The
+/// volume's number is part of the folder's name. So if a volume is removed and then created again with the same name, it starts empty.
+///
+/// # Errors
+/// The name is malformed. The error is a message for the user.
+pub(crate) fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), String> {
+    let (project, short) = name.split_once('/').unwrap_or((NO_PROJECT, name));
+    if !is_name(project) || !is_name(short) {
+        return Err(format!("`{name}` is not a valid volume name"));
+    }
+    let number = number.map(|number| format!(".{number}")).unwrap_or_default();
+    Ok((project.to_owned(), format!("{short}{number}")))
+}
+
+/// Opens the folder of a volume. A new volume has to be filled before it is used. `volumes`: see [`folder_of`]. The mounts of this
+/// process must be separate from the node's.
+pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), String> {
+    let around = format!("{volumes}/{project}");
+    let name = &stored_name(Path::new(&around), name);
+    let path = Path::new(&around).join(name);
+    let opened = match loop_volume::needs_mount(&path) {
+        true => loop_volume::attach(&path).and_then(|mounted| open_in(&mounted.to_string_lossy(), loop_volume::DATA)),
+        false => DirBuilder::new().recursive(true).mode(0o700).create(&around).and_then(|()| open_in(&around, name)),
+    };
+    opened.map_err(cannot(format!("open the volume `{name}` in {around}")))
+}
+
+fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<Unfilled>)> {
+    let folder = |path: &str| rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    let new = format!("{around}/{}", unfinished(name));
+    loop {
+        match folder(&format!("{around}/{name}")) {
+            Err(Errno::NOENT) => {}
+            opened => return Ok((opened?, None)),
+        }
+        match fs::create_dir(&new) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        // Another container may have filled the volume meanwhile. In that case, this folder has been renamed.
+        let locked = match folder(&new) {
+            Err(Errno::NOENT) => continue,
+            opened => opened?,
+        };
+        flock(&locked, FlockOperation::LockExclusive)?;
+        if Path::new(around).join(name).exists() {
+            continue;
+        }
+        // Delete anything that an interrupted copy left behind.
+        for entry in fs::read_dir(&new)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path())? } else { fs::remove_file(entry.path())? }
+        }
+        let volume = locked.try_clone()?;
+        return Ok((volume, Some(Unfilled { around: folder(around)?, name: name.to_owned(), _locked: locked })));
+    }
+}
+
+/// The temporary name of a volume that is being filled. No real volume can have such a name.
+fn unfinished(name: &str) -> String {
+    format!(".{name}.new")
+}
+
+/// What a new volume begins with.
+pub enum First {
+    /// The image's folder, if there is one.
+    Image,
+    Nothing,
+    /// Files from beside cluster.js, as an earlier release has packed them. They get the owner of the image's folder, because that user
+    /// will work with them.
+    Packed(OwnedFd),
+    /// The folder of an ended container.
+    Earlier(OwnedFd),
+}
+
+/// The image's folder at this path. A link in the image may lead into a kernel file system like /sys, whose files must not be copied.
+pub(in crate::container) fn in_image(at: &Path) -> Option<Metadata> {
+    let about = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir);
+    about(at).filter(|folder| about(Path::new("/")).is_some_and(|image| image.dev() == folder.dev()))
+}
+
+impl Unfilled {
+    /// Fills the volume, and then gives it its final name. `to`: the volume. `at`: where the container will have it.
+    pub fn fill(self, to: &Path, at: &Path, first: First) -> Result<(), String> {
+        let wrong = || format!("fill the volume at {} with its first files", at.display());
+        let in_image = in_image(at);
+        let filled = match first {
+            First::Image if in_image.is_some() => copy::folder(at, to),
+            First::Image | First::Nothing => Ok(()),
+            First::Earlier(files) => Seen::new(&files).and_then(|files| copy::folder(&files, to)),
+            First::Packed(files) => Seen::new(&files)
+                .and_then(|files| copy::folder(&files, to))
+                .and_then(|()| in_image.map_or(Ok(()), |like| copy::give(to, None, (like.uid(), like.gid())))),
+        };
+        // After a power cut, a volume that has its final name must have its content too.
+        filled.and_then(|()| copy::sync(to)).map_err(cannot(wrong()))?;
+        let named = rustix::fs::renameat(&self.around, unfinished(&self.name), &self.around, &*self.name);
+        // Sync the parent folder. Otherwise a power cut could undo the rename, and the volume's data would be lost.
+        named.and_then(|()| rustix::fs::fsync(&self.around)).map_err(cannot(wrong()))
+    }
+}
+
+/// Opens the folder in which the node notes what it has brought into a volume from beside cluster.js. No container sees it.
+pub(crate) fn open_notes(volumes: &str, project: &str, name: &str) -> Result<OwnedFd, String> {
+    let around = Path::new(volumes).join(project);
+    let path = paths::beside(&around.join(stored_name(&around, name)), paths::NOTES);
+    let opened = fs::create_dir_all(&path).and_then(|()| fs::File::open(&path));
+    opened.map(OwnedFd::from).map_err(cannot(format!("open {}", path.display())))
+}

@@ -1,0 +1,7 @@
+//! What a container mounts, on the node's side: the folders of volumes, bind mounts and NFS shares.
+
+pub(super) mod copy;
+pub mod folders;
+pub(super) mod host_folders;
+pub(super) mod nfs;
+pub(super) mod uploads;

@@ -1,0 +1,375 @@
+//! Brings the changes that a user has made beside cluster.js into the volume in which a service writes to the same files.
+//!
+//! Three versions of each file are compared: the one that was delivered last, the new one, and the one in the volume. A file that the user
+//! has not changed is left alone. If a change would replace or delete something that the service has written, nothing at all is delivered
+//! until the user has agreed: half of a database's new files among half of its old ones would destroy it.
+
+use super::copy;
+use disco_model::base::codec;
+use minicbor::{Decode, Encode, bytes::ByteVec};
+use ring::digest::{Context, SHA256};
+use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
+    fs::{self, File},
+    io::{self, ErrorKind, Read},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{MetadataExt, OpenOptionsExt, lchown},
+    },
+    path::{Path, PathBuf},
+};
+
+/// If a change deletes most files, and more than this many, the user is asked: the folder may just be missing from a new checkout.
+const DELETED_UNASKED_MAX: usize = 10;
+/// A new file has this name until it is complete.
+const UNFINISHED: &str = ".disco-new";
+/// The extended attribute of a folder that has a [`mark`] for each entry that was delivered into it. ext4 has room for about 450.
+const MARKS: &str = "user.disco.marks";
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+enum Content {
+    #[n(0)]
+    Folder,
+    /// The SHA-256 of its bytes.
+    #[n(1)]
+    File(#[n(0)] ByteVec),
+    #[n(2)]
+    Link(#[n(0)] ByteVec),
+    #[n(3)]
+    Other,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+struct Entry {
+    #[n(0)]
+    content: Content,
+    /// Owner, group and mode.
+    #[n(1)]
+    rights: (u32, u32, u32),
+}
+
+/// What a file or folder holds, by relative paths. The empty path is the file or folder itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub(in crate::container) struct Listing(#[n(0)] BTreeMap<ByteVec, Entry>);
+
+impl Listing {
+    pub(in crate::container) fn of(top: &Path) -> io::Result<Listing> {
+        let (mut listing, mut open) = (Listing::default(), vec![PathBuf::new()]);
+        while let Some(name) = open.pop() {
+            let path = join(top, &name);
+            let about = fs::symlink_metadata(&path)?;
+            if about.is_dir() {
+                fs::read_dir(&path)?.try_for_each(|entry| entry.map(|entry| open.push(name.join(entry.file_name()))))?;
+            }
+            let entry = Entry { content: content_of(&path, &about)?, rights: (about.uid(), about.gid(), about.mode()) };
+            listing.0.insert(key(&name), entry);
+        }
+        Ok(listing)
+    }
+
+    fn content(&self, name: &ByteVec) -> Option<&Content> {
+        self.0.get(name).map(|entry| &entry.content)
+    }
+
+    /// Whether both have the same content, whatever its rights are.
+    pub(in crate::container) fn is_like(&self, other: &Listing) -> bool {
+        self.0.len() == other.0.len() && self.0.keys().all(|name| self.content(name) == other.content(name))
+    }
+
+    /// The listing of a file or folder inside this one.
+    pub(in crate::container) fn part(&self, below: &Path) -> Listing {
+        let inside = |(name, entry): (&ByteVec, &Entry)| Some((key(path_of(name).strip_prefix(below).ok()?), entry.clone()));
+        Listing(self.0.iter().filter_map(inside).collect())
+    }
+
+    /// Puts the entries of `part` at `below`, in place of those with the same paths.
+    pub(in crate::container) fn add(&mut self, below: &Path, part: Listing) {
+        self.0.extend(part.0.into_iter().map(|(name, entry)| (key(&join(below, path_of(&name))), entry)));
+    }
+
+    /// Removes the entries at and inside `below`.
+    pub(in crate::container) fn remove(&mut self, below: &Path) {
+        self.0.retain(|name, _| !path_of(name).starts_with(below));
+    }
+
+    /// The owner and group of the file or folder itself.
+    fn owner(&self) -> Option<(u32, u32)> {
+        self.0.get(&key(Path::new(""))).map(|entry| (entry.rights.0, entry.rights.1))
+    }
+}
+
+/// One delivery. `from` holds the files of `new`.
+pub(crate) struct Delivery<'a> {
+    pub from: &'a Path,
+    pub to: &'a Path,
+    pub last: &'a Listing,
+    pub new: &'a Listing,
+}
+
+impl Delivery<'_> {
+    /// The paths whose content the user has changed, each folder before what it holds.
+    fn changed(&self) -> BTreeSet<&ByteVec> {
+        self.last.0.keys().chain(self.new.0.keys()).filter(|name| self.last.content(name) != self.new.content(name)).collect()
+    }
+
+    /// Adds to `last` what the marks in the volume tell about the new files: the user has not changed one, or the service has not.
+    pub(crate) fn recognize(&self, last: &mut Listing) -> io::Result<()> {
+        for (name, entry) in &self.new.0 {
+            let Some(folder) = path_of(name).parent() else { continue };
+            let mut marks = [0; 4096];
+            let length = lgetxattr(join(self.to, folder), MARKS, &mut marks[..]).unwrap_or(0);
+            let is_marked = |content: &Content| marks[..length].chunks(8).any(|known| known == mark(name, content));
+            let content = if is_marked(&entry.content) { Some(entry.content.clone()) } else { self.now(path_of(name))?.filter(is_marked) };
+            last.0.extend(content.map(|content| (name.clone(), Entry { content, rights: entry.rights })));
+        }
+        Ok(())
+    }
+
+    /// This delivery was interrupted. Notes in `last` those of its changes that have arrived, so that they do not pass for the service's.
+    pub(crate) fn note_arrived(&self, last: &mut Listing) -> io::Result<()> {
+        for name in self.changed() {
+            if self.now(path_of(name))?.as_ref() == self.new.content(name) {
+                last.0.remove(name);
+                last.0.extend(self.new.0.get(name).map(|entry| (name.clone(), entry.clone())));
+            }
+        }
+        Ok(())
+    }
+
+    /// The paths at which the delivery would destroy something that only the volume has.
+    pub(in crate::container) fn losses(&self) -> io::Result<Vec<PathBuf>> {
+        let (mut lost, mut deleted) = (Vec::new(), Vec::new());
+        for name in self.changed() {
+            let (last, new, now) = (self.last.content(name), self.new.content(name), self.now(path_of(name))?);
+            match now.as_ref() {
+                now if now == new || now.is_none() => {}
+                // A deleted folder stays as long as the service has files in it.
+                Some(Content::Folder) if new.is_none() => {}
+                Some(Content::Folder) if self.has_other_files(path_of(name))? => lost.push(path_of(name).to_owned()),
+                now if now == last && new.is_none() => deleted.push(path_of(name).to_owned()),
+                now if now == last || (last.is_none() && self.is_mount_point(path_of(name))) => {}
+                _ => lost.push(path_of(name).to_owned()),
+            }
+        }
+        let files = self.last.0.values().filter(|entry| entry.content != Content::Folder).count();
+        if deleted.len() > DELETED_UNASKED_MAX.max(files / 2) {
+            lost.append(&mut deleted);
+        }
+        Ok(lost)
+    }
+
+    /// What the volume has at this path. Something that lies behind a link or a file of the service counts as `Other`.
+    fn now(&self, name: &Path) -> io::Result<Option<Content>> {
+        let mut path = self.to.to_owned();
+        let mut parts = name.components();
+        loop {
+            let about = match fs::symlink_metadata(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+                about => about?,
+            };
+            let Some(part) = parts.next() else { return content_of(&path, &about).map(Some) };
+            if !about.is_dir() {
+                let above = key(path.strip_prefix(self.to).unwrap_or(name));
+                // If the user has made a folder of it, that change is judged by itself.
+                return Ok((self.last.content(&above) == Some(&Content::Folder)).then_some(Content::Other));
+            }
+            path.push(part);
+        }
+    }
+
+    fn has_other_files(&self, folder: &Path) -> io::Result<bool> {
+        let there = Listing::of(&join(self.to, folder))?;
+        Ok(there.0.keys().any(|name| !self.last.0.contains_key(&key(&join(folder, path_of(name))))))
+    }
+
+    /// The node makes an empty file where it mounts a file inside a volume.
+    fn is_mount_point(&self, name: &Path) -> bool {
+        fs::symlink_metadata(join(self.to, name)).is_ok_and(|about| about.is_file() && about.len() == 0)
+    }
+
+    /// Carries the delivery out, whatever it destroys. It can be repeated after an interruption.
+    pub(in crate::container) fn carry_out(&self) -> io::Result<()> {
+        let changed = self.changed();
+        for name in changed.iter().rev().filter(|name| self.new.content(name).is_none()).map(|name| path_of(name)) {
+            match self.now(name)? {
+                None | Some(Content::Other) => {}
+                Some(Content::Folder) => _ = fs::remove_dir(join(self.to, name)),
+                Some(_) => fs::remove_file(join(self.to, name))?,
+            }
+        }
+        // The files of the folder's owner go to whom the folder in the volume belongs, unless the user has given it to somebody else.
+        let owner = self.new.owner().filter(|owner| self.last.owner() == Some(*owner));
+        let owners = owner.zip(fs::symlink_metadata(self.to).ok().map(|about| (about.uid(), about.gid())));
+        let mut folders = BTreeSet::new();
+        for (name, entry) in &self.new.0 {
+            let has_other_rights = self.last.0.get(name).is_some_and(|last| last.rights != entry.rights);
+            if changed.contains(name) || (has_other_rights && self.now(path_of(name))?.as_ref() == Some(&entry.content)) {
+                self.put(path_of(name), owners)?;
+                folders.extend(join(self.to, path_of(name)).parent().map(Path::to_owned));
+            }
+        }
+        // New entries have changed the times of new folders.
+        for (name, _) in self.new.0.iter().filter(|(name, entry)| entry.content == Content::Folder && changed.contains(name)) {
+            File::open(join(self.to, path_of(name)))?.set_modified(fs::metadata(join(self.from, path_of(name)))?.modified()?)?;
+        }
+        let mut marks: BTreeMap<&Path, Vec<u8>> = BTreeMap::new();
+        for (name, entry) in &self.new.0 {
+            path_of(name).parent().into_iter().for_each(|folder| marks.entry(folder).or_default().extend(mark(name, &entry.content)));
+        }
+        for (folder, marks) in marks {
+            // Without marks, the user is asked more often after a restore. Old ones could hide an edit.
+            let folder = join(self.to, folder);
+            let _ = lsetxattr(&folder, MARKS, &marks, XattrFlags::empty()).or_else(|_| lremovexattr(&folder, MARKS));
+        }
+        folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())
+    }
+
+    /// `owners`: files of the first user go to the second.
+    fn put(&self, name: &Path, owners: Option<((u32, u32), (u32, u32))>) -> io::Result<()> {
+        let (from, to) = (join(self.from, name), join(self.to, name));
+        let about = fs::symlink_metadata(&from)?;
+        let suit = |path: &Path, about: &fs::Metadata| match owners {
+            Some(((owner, _), (uid, gid))) if owner == about.uid() && owner != uid => lchown(path, Some(uid), Some(gid)),
+            _ => Ok(()),
+        };
+        let folder = |name: &Path, is_changed: bool| {
+            let (from, to) = (join(self.from, name), join(self.to, name));
+            if fs::symlink_metadata(&to).is_ok_and(|there| !there.is_dir()) {
+                fs::remove_file(&to)?;
+            }
+            if copy::make_folder(&to)? || is_changed {
+                let about = fs::metadata(&from)?;
+                copy::attributes(&from, &to, &about).and_then(|()| suit(&to, &about))?;
+            }
+            Ok::<_, io::Error>(())
+        };
+        // The service may have deleted the folders above it.
+        name.ancestors().skip(1).collect::<Vec<_>>().into_iter().rev().try_for_each(|above| folder(above, false))?;
+        if about.is_dir() {
+            // A folder that the service has made already keeps its rights. One that the node has made for a mount does not.
+            let is_plain = fs::symlink_metadata(&to).is_ok_and(|there| there.uid() == 0 && there.mode() & 0o7777 == 0o755);
+            return folder(name, is_plain || self.last.content(&key(name)).is_some());
+        }
+        let unfinished = to.with_file_name(UNFINISHED);
+        let _ = fs::remove_file(&unfinished);
+        copy::one(&from, &unfinished, &about).and_then(|()| suit(&unfinished, &about))?;
+        // If the user has changed only the content, the file keeps the rights that the service has given it.
+        let has_same_rights = self.last.0.get(&key(name)).is_some_and(|last| last.rights == self.new.0[&key(name)].rights);
+        if let Some(there) = fs::symlink_metadata(&to).ok().filter(|there| has_same_rights && there.is_file() && about.is_file()) {
+            lchown(&unfinished, Some(there.uid()), Some(there.gid()))
+                .and_then(|()| fs::set_permissions(&unfinished, there.permissions()))?;
+        }
+        copy::sync(&unfinished)?;
+        if fs::symlink_metadata(&to).is_ok_and(|there| there.is_dir()) {
+            fs::remove_dir_all(&to)?;
+        }
+        fs::rename(unfinished, to)
+    }
+}
+
+fn content_of(path: &Path, about: &fs::Metadata) -> io::Result<Content> {
+    if about.is_symlink() {
+        return Ok(Content::Link(key(&fs::read_link(path)?)));
+    }
+    if !about.is_file() {
+        return Ok(if about.is_dir() { Content::Folder } else { Content::Other });
+    }
+    // A running service could put a pipe in its place, which would block a plain open(2).
+    let mut file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path)?;
+    let (mut hash, mut piece) = (Context::new(&SHA256), [0; 16 << 10]);
+    loop {
+        match file.read(&mut piece)? {
+            0 => return Ok(Content::File(hash.finish().as_ref().to_vec().into())),
+            length => hash.update(&piece[..length]),
+        }
+    }
+}
+
+/// A short digest of an entry's own name and its content.
+fn mark(name: &ByteVec, content: &Content) -> [u8; 8] {
+    codec::fingerprint(&[path_of(name).file_name().unwrap_or_default().as_bytes(), &codec::encode(content)].concat()).to_le_bytes()
+}
+
+fn key(path: &Path) -> ByteVec {
+    path.as_os_str().as_bytes().to_vec().into()
+}
+
+fn path_of(name: &ByteVec) -> &Path {
+    Path::new(OsStr::from_bytes(name))
+}
+
+/// Like `Path::join`, which would add a slash for an empty `name`.
+pub(in crate::container) fn join(top: &Path, name: &Path) -> PathBuf {
+    if name.as_os_str().is_empty() { top.to_owned() } else { top.join(name) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Makes a folder from words like `a=text`, `a/b=text` and `link>target`.
+    fn folder(top: &Path, files: &str) {
+        let _ = fs::remove_dir_all(top);
+        fs::create_dir(top).unwrap();
+        for file in files.split_whitespace() {
+            let (name, text) = file.split_once(['=', '>']).unwrap();
+            fs::create_dir_all(top.join(name).parent().unwrap()).unwrap();
+            if file.contains('>') { std::os::unix::fs::symlink(text, top.join(name)) } else { fs::write(top.join(name), text) }.unwrap();
+        }
+    }
+
+    #[test]
+    fn an_interrupted_delivery_can_be_undone() {
+        let top = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| top.path().join(name));
+        let [begun, old] = ["a=2 b=2 new=1", "a=1 b=1 gone=1"].map(|files| {
+            folder(&from, files);
+            Listing::of(&from).unwrap()
+        });
+        folder(&to, "a=2 b=1 new=1");
+        let mut last = old.clone();
+        Delivery { from: &from, to: &to, last: &old, new: &begun }.note_arrived(&mut last).unwrap();
+        let back = Delivery { from: &from, to: &to, last: &last, new: &old };
+        assert!(back.losses().unwrap().is_empty());
+        back.carry_out().unwrap();
+        assert_eq!(Listing::of(&to).unwrap(), old);
+    }
+
+    #[test]
+    fn edits_arrive_and_what_the_service_wrote_is_named_before_it_is_replaced() {
+        let many: String = (0..=DELETED_UNASKED_MAX).map(|number| format!("f{number:02}=1 ")).collect();
+        let all: String = (0..=DELETED_UNASKED_MAX).map(|number| format!("f{number:02} ")).collect();
+        // Delivered last, in the volume, new; what would be lost, and the volume after the delivery.
+        for (last, volume, new, lost, after) in [
+            ("a=1 b=1", "a=1 b=own c=own", "a=2 b=1 d/e=2", "", "a=2 b=own c=own d/e=2"),
+            ("a=1 b=1", "a=own b=1", "a=2 b=2", "a", "a=2 b=2"),
+            ("a=1", "a=2", "a=2", "", "a=2"),
+            ("a=1 d/b=1", "", "a=1 d/b=2", "", "d/b=2"),
+            ("d/a=1 e/a=1", "d/a=1 d/own=1 e/a=1", "", "", "d/own=1"),
+            ("a=1", "a=own", "", "a", ""),
+            ("", "a=own b=", "a=1 b=1", "a", "a=1 b=1"),
+            ("d/a=1", "d/a=1 d/own=1", "d=1", "d", "d=1"),
+            ("d/a=1 e=1", "d/a=1 e=1", "d=1 e/a=1", "", "d=1 e/a=1"),
+            ("d/a=1", "d>other other/a=1", "d/a=2", "d/a", "d/a=2 other/a=1"),
+            (&many, &many, "keep=", all.trim(), "keep="),
+        ] {
+            let top = tempfile::tempdir().unwrap();
+            let [from, to] = ["from", "to"].map(|name| top.path().join(name));
+            let listing = |files| {
+                folder(&from, files);
+                Listing::of(&from).unwrap()
+            };
+            let (expected, before, wanted) = (listing(after), listing(last), listing(new));
+            folder(&to, volume);
+            let delivery = Delivery { from: &from, to: &to, last: &before, new: &wanted };
+            let losses: Vec<_> = delivery.losses().unwrap().iter().map(|path| path.display().to_string()).collect();
+            assert_eq!(losses.join(" "), lost, "{last} | {volume} | {new}");
+            for _ in 0..2 {
+                delivery.carry_out().unwrap();
+                assert_eq!(Listing::of(&to).unwrap(), expected, "{last} | {volume} | {new}");
+            }
+        }
+    }
+}

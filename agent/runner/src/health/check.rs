@@ -1,0 +1,265 @@
+//! Runs the periodic health checks of a task.
+//!
+//! The runner only carries out the checks. The daemon decides when a task is unhealthy, because the daemon is also the one that restarts
+//! the task. So no checks run while no daemon is connected. A paused task is not checked either.
+
+use super::probe;
+use crate::{
+    message::Message,
+    record::{TaskFile, Tasks},
+    tasks::{exec, exec::Beside, open_ports},
+};
+use async_channel::Sender;
+use disco_model::{
+    projects::secret::TaskSecrets,
+    services::{
+        container_options::Hook,
+        health::{Check, HealthLimits, HealthPlan},
+        runner::ExecOrder,
+        task::{AwaitedPorts, Exit, TaskEvent, TaskNumber},
+    },
+};
+use disco_os::helpers;
+use smol::Executor;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// While a task starts, the pause between its checks grows from `TaskFile::first_pause` to this. Slow checks get longer pauses.
+const STARTING_PAUSE_MAX: Duration = Duration::from_millis(900);
+/// While a task starts, the pause after a check is at least this many times the check's duration, so that expensive checks do not take too
+/// much processor time from the starting task.
+const REST: u32 = 2;
+/// How many bytes are kept from the end of a program's output.
+const OUTPUT_BYTES: usize = 200;
+
+/// How long a command of `post_start` may take.
+const HOOK_MAX: Duration = Duration::from_secs(600);
+/// How long a connection to an awaited port may take.
+const CONNECT_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+enum Plan {
+    /// With the headers for an HTTP check.
+    Health(HealthPlan, probe::Headers),
+    /// It ends with its first pass.
+    Ports(AwaitedPorts),
+}
+
+/// The checks of one running task.
+pub(crate) struct Checks {
+    plan: Plan,
+    /// They must succeed before the first check.
+    hooks: Vec<Hook>,
+    /// The task's secrets, which a check command needs. `None` if an earlier runner started the task. The daemon must then send the secrets
+    /// again.
+    secrets: Option<TaskSecrets>,
+    /// Whether a check has passed since the task started.
+    pub passed: bool,
+    /// The async task that runs the checks, or `None` while checks are suspended. Dropping it also cancels the current check.
+    going_on: Option<smol::Task<()>>,
+    task: TaskNumber,
+    /// One of the task's processes, if the task has a network of its own.
+    pid: Option<u32>,
+    first_pause: Duration,
+    messages: Sender<Message>,
+    spawner: Arc<Executor<'static>>,
+}
+
+impl Checks {
+    /// `None`: neither the service nor the image has a check, and the task need not wait for a port.
+    pub(crate) fn of(
+        task: &TaskFile,
+        secrets: Option<TaskSecrets>,
+        passed: bool,
+        messages: &Sender<Message>,
+        spawner: &Arc<Executor<'static>>,
+    ) -> Option<Checks> {
+        let spec = &task.order.spec;
+        let health = HealthPlan::of(spec.health.as_ref(), task.image.as_ref().and_then(|image| image.health.as_ref()));
+        let hooks = spec.surroundings().and_then(|around| around.post_start.clone()).unwrap_or_default();
+        let runs_program = health.as_ref().is_some_and(|plan| matches!(plan.check, Check::Command(_))) || !hooks.is_empty();
+        let needs_none = !runs_program || spec.secrets().next().is_none();
+        let plan = health
+            .map(|plan| Plan::Health(plan, probe::Headers::of(spec)))
+            .or_else(|| task.order.awaited_ports.clone().map(Plan::Ports))
+            .or_else(|| (!hooks.is_empty()).then(|| Plan::Ports(AwaitedPorts::All(Default::default()))))?;
+        let secrets = if needs_none { Some(TaskSecrets::new()) } else { secrets };
+        let (messages, spawner) = (messages.clone(), spawner.clone());
+        let pid = task.has_own_network().then_some(task.pid);
+        Some(Checks {
+            plan,
+            hooks,
+            secrets,
+            passed,
+            going_on: None,
+            task: task.number(),
+            pid,
+            first_pause: task.first_pause(),
+            messages,
+            spawner,
+        })
+    }
+
+    /// Takes the result of a check. The first pass is recorded on the disk.
+    pub(crate) async fn note(&mut self, number: TaskNumber, passed: bool, tasks: &Tasks) {
+        if passed && !std::mem::replace(&mut self.passed, true) {
+            let tasks = tasks.clone();
+            if let Err(error) = helpers::unblock(move || tasks.set_passed(number, true)).await {
+                log::warn!("cannot record that task {} is healthy: {error}", number.0);
+            }
+        }
+    }
+
+    pub(crate) fn limits(&self) -> HealthLimits {
+        if let Plan::Health(plan, _) = &self.plan { plan.limits } else { HealthLimits::OF_PORTS }
+    }
+
+    /// Returns the events that a newly connected daemon needs in addition to `TaskEvent::Up`. If a check has passed, that result is sent
+    /// again, because it may have been lost with the previous connection.
+    pub(crate) fn summary(&self) -> impl Iterator<Item = TaskEvent> {
+        let passed = self.passed.then_some(TaskEvent::Checked { failure: None });
+        passed.into_iter().chain(self.secrets.is_none().then_some(TaskEvent::LacksSecrets))
+    }
+
+    pub(crate) fn take_secrets(&mut self, secrets: TaskSecrets) {
+        self.secrets.get_or_insert(secrets);
+    }
+
+    pub(crate) fn rest(&mut self) {
+        self.going_on = None;
+    }
+
+    /// Starts the checks, unless they are already running.
+    pub(crate) fn go_on(&mut self) {
+        let Some(secrets) = self.secrets.clone().filter(|_| self.going_on.is_none()) else { return };
+        let plan = (self.plan.clone(), if self.passed { Vec::new() } else { self.hooks.clone() });
+        let checking = keep_checking(plan, (self.task, self.pid), self.first_pause, secrets, self.passed, self.messages.clone());
+        self.going_on = Some(self.spawner.spawn(checking));
+    }
+}
+
+/// Reports every failed check. Reports a passed check only if it is the first success since a failure or since the task started.
+async fn keep_checking(
+    (plan, mut hooks): (Plan, Vec<Hook>),
+    (task, pid): (TaskNumber, Option<u32>),
+    first_pause: Duration,
+    secrets: TaskSecrets,
+    mut passed: bool,
+    messages: Sender<Message>,
+) {
+    let (every, ends) = match &plan {
+        Plan::Health(plan, _) => (Duration::from_millis(plan.every_ms), false),
+        Plan::Ports(_) => (Duration::MAX, true),
+    };
+    let (mut pause, mut fails) = (first_pause, !passed);
+    while !(ends && passed) {
+        async_io::Timer::after(pause.min(every)).await;
+        let began = Instant::now();
+        if let Some(result) = check((&plan, &mut hooks), (task, pid), &secrets, &messages).await {
+            let works = result.is_ok();
+            // Report the task's ports before reporting that it is healthy. Services that wait for this task connect as soon as it is
+            // healthy, and their connections are forwarded only to ports that have been reported.
+            if fails
+                && works
+                && let Some(pid) = pid
+                && let Ok(ports) = helpers::unblock(move || open_ports::ports_of(pid)).await
+            {
+                let _ = messages.send(Message::Listening(task, ports)).await;
+            }
+            if fails || !works {
+                let _ = messages.send(Message::Checked(task, result.err())).await;
+            }
+            (passed, fails) = (passed || works, !works);
+        }
+        pause = if passed { every } else { (pause * 2).min(STARTING_PAUSE_MAX).max(began.elapsed() * REST) };
+    }
+}
+
+/// Runs the hooks that have yet to succeed, and then one check. Returns `None` if no check can run now.
+async fn check(
+    (plan, hooks): (&Plan, &mut Vec<Hook>),
+    (task, pid): (TaskNumber, Option<u32>),
+    secrets: &TaskSecrets,
+    messages: &Sender<Message>,
+) -> Option<Result<(), String>> {
+    let (answer, beside) = async_channel::bounded(1);
+    messages.send(Message::Exec { task, answer }).await.ok()?;
+    let _over = ExecOver(messages);
+    let beside = beside.recv().await.ok()?.ok()?;
+    let order = |command: &[String]| ExecOrder {
+        task,
+        command: command.to_vec(),
+        terminal: None,
+        terminal_kind: String::new(),
+        secrets: secrets.clone(),
+        signal: None,
+    };
+    while let Some(Hook { command, user }) = hooks.first() {
+        if let Err(why) = run(beside.clone().with_user(user.clone()).ok()?, order(command), HOOK_MAX).await? {
+            return Some(Err(format!("`post_start` has failed: {why}")));
+        }
+        hooks.remove(0);
+    }
+    let (plan, headers) = match plan {
+        Plan::Health(plan, headers) => (plan, headers),
+        Plan::Ports(awaited) => return accept(awaited, pid, beside).await,
+    };
+    let patience = Duration::from_millis(plan.timeout_ms);
+    match &plan.check {
+        Check::Off => None,
+        Check::Command(command) => run(beside, order(command), patience).await,
+        Check::Tcp(port) => probe::tcp(beside, *port, patience).await,
+        Check::Http(request) => probe::http(beside, request, headers, patience).await,
+    }
+}
+
+/// Whether the ports accept the connections of other tasks and nodes. `pid`: see `Checks::pid`.
+async fn accept(awaited: &AwaitedPorts, pid: Option<u32>, beside: Beside) -> Option<Result<(), String>> {
+    let (AwaitedPorts::All(ports) | AwaitedPorts::Any(ports)) = awaited;
+    let mut open = Vec::new();
+    if let Some(pid) = pid {
+        open = helpers::unblock(move || open_ports::ports_of(pid)).await.ok()?;
+    } else {
+        for port in ports {
+            open.extend(probe::tcp(beside.clone(), *port, CONNECT_MAX).await?.ok().map(|()| *port));
+        }
+    }
+    let is_enough = matches!(awaited, AwaitedPorts::Any(_)) && ports.iter().any(|port| open.contains(port));
+    let Some(closed) = ports.iter().find(|port| !is_enough && !open.contains(port)) else { return Some(Ok(())) };
+    Some(Err(match (open.first(), pid) {
+        (Some(other), _) => format!("nothing listens on port {closed}, but on {other}"),
+        (None, Some(_)) => format!("nothing listens on port {closed} of 0.0.0.0"),
+        (None, None) => format!("nothing listens on the node's port for {closed}"),
+    }))
+}
+
+/// Tells the supervisor that the check is over, even if the check is cancelled.
+struct ExecOver<'a>(&'a Sender<Message>);
+
+impl Drop for ExecOver<'_> {
+    fn drop(&mut self) {
+        // The channel is unbounded. If the supervisor is gone, the runner is ending.
+        let _ = self.0.try_send(Message::ExecOver);
+    }
+}
+
+/// Runs a program in the environment of the task. When this returns, none of its processes is left.
+async fn run(beside: Beside, order: ExecOrder, patience: Duration) -> Option<Result<(), String>> {
+    let over = beside.over.clone();
+    let program = match helpers::unblock(move || exec::start(&beside, &order)).await {
+        Ok(program) => program,
+        Err(why) => return Some(Err(why)),
+    };
+    let (exit, output) = program.until_ended(patience, OUTPUT_BYTES, &over).await?;
+    let what = match exit {
+        Some(Exit::Code(0)) => return Some(Ok(())),
+        Some(Exit::Code(code)) => format!("exit code {code}"),
+        Some(Exit::Signal(signal)) => format!("ended by signal {signal}"),
+        Some(Exit::Unknown) => "ended".into(),
+        None => format!("no result within {} ms", patience.as_millis()),
+    };
+    let said = probe::readable(&output);
+    Some(Err(if said.is_empty() { what } else { format!("{what}: {said}") }))
+}

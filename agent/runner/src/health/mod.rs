@@ -1,0 +1,4 @@
+//! Health checks of tasks.
+
+pub(super) mod check;
+pub(super) mod probe;

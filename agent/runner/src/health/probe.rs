@@ -1,0 +1,221 @@
+//! Connects to a task from inside its network, for TCP and HTTP health checks and for `disco forward`.
+//!
+//! No helper process is needed. A socket stays in the network namespace in which it was created, even if a thread in another namespace uses
+//! it.
+
+use crate::tasks::{exec::Beside, open_ports};
+use disco_model::{
+    network::public::is_wildcard,
+    services::{health::HttpCheck, service::ServiceSpec},
+};
+use disco_os::{helpers, own_address::own_address};
+use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
+use rustix::{
+    io::Errno,
+    net::{AddressFamily, SocketFlags, SocketType, connect, ipproto, socket_with},
+    thread::{ThreadNameSpaceType, move_into_thread_name_spaces},
+};
+use smol::Async;
+use std::{
+    collections::BTreeMap,
+    io::{self, ErrorKind},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
+    os::fd::{AsFd, OwnedFd},
+    thread,
+    time::Duration,
+};
+
+/// How many bytes of an HTTP response are read. The status line must fit into them.
+const ANSWER_BYTES: usize = 256;
+
+/// Checks whether the task accepts a connection. Returns `None` if the check was cancelled because the runner's program is being replaced.
+pub(crate) async fn tcp(beside: Beside, port: u16, patience: Duration) -> Option<Result<(), String>> {
+    within(patience, beside, port, async |_, _| Ok(())).await
+}
+
+/// Opens a connection to a port of the task. Returns `None` if the attempt was cancelled because the runner's program is being replaced.
+pub(crate) async fn connection(beside: Beside, port: u16, patience: Duration) -> Option<Result<TcpStream, String>> {
+    let keep = async |stream: Async<TcpStream>, _| stream.into_inner().map_err(|error| error.to_string());
+    within(patience, beside, port, keep).await
+}
+
+/// The headers of an HTTP check besides the usual ones.
+#[derive(Clone, Default)]
+pub(crate) struct Headers {
+    /// Frameworks refuse other names than the service's own, or redirect them.
+    public_name: Option<String>,
+    declared: BTreeMap<String, String>,
+}
+
+impl Headers {
+    pub(crate) fn of(spec: &ServiceSpec) -> Headers {
+        let declared = spec.health.as_ref().and_then(|health| health.headers.clone()).unwrap_or_default();
+        let name = spec.public_hosts().min_by_key(|host| is_wildcard(host)).filter(|_| !declared.contains_key("host"));
+        Headers { public_name: name.map(|host| host.replace('*', "www")), declared }
+    }
+
+    fn lines(&self, address: SocketAddr, is_public: bool) -> String {
+        let address = address.to_string();
+        let mut all = BTreeMap::from([("host", &*address), ("user-agent", "disco"), ("accept", "*/*"), ("connection", "close")]);
+        all.extend(self.public_name.iter().filter(|_| is_public).flat_map(|name| [("host", &**name), ("x-forwarded-proto", "https")]));
+        all.extend(self.declared.iter().map(|(name, value)| (&**name, &**value)));
+        let line = |(name, value): (&str, &str)| format!("{}{}: {value}\r\n", name[..1].to_ascii_uppercase(), &name[1..]);
+        // RFC 9112, section 3.2: `Host` should be the first field.
+        all.remove_entry("host").into_iter().chain(all).map(line).collect()
+    }
+}
+
+/// Whether the task answers a GET request with a status from 200 to 399.
+pub(super) async fn http(beside: Beside, request: &HttpCheck, headers: &Headers, patience: Duration) -> Option<Result<(), String>> {
+    let answer = get(beside.clone(), request, (headers, true), patience).await?;
+    // Some servers have the path only at their default host, which earlier releases have asked for.
+    let is_refused = matches!(answer, Ok((Some(400..=499), _))) && headers.public_name.is_some();
+    let other = if is_refused { get(beside, request, (headers, false), patience).await?.ok() } else { None };
+    Some(
+        answer.and_then(
+            |(status, line)| if is_good(status) || other.is_some_and(|(status, _)| is_good(status)) { Ok(()) } else { Err(line) },
+        ),
+    )
+}
+
+fn is_good(status: Option<u16>) -> bool {
+    matches!(status, Some(200..=399))
+}
+
+/// Returns the status of the answer, and a sentence about it for the user.
+async fn get(
+    beside: Beside,
+    request: &HttpCheck,
+    (headers, is_public): (&Headers, bool),
+    patience: Duration,
+) -> Option<Result<(Option<u16>, String), String>> {
+    let path = &request.path;
+    let get = async |mut stream: Async<TcpStream>, address: SocketAddr| {
+        let request = format!("GET {path} HTTP/1.1\r\n{}\r\n", headers.lines(address, is_public));
+        let failed = |error: io::Error| format!("{address} does not answer: {error}");
+        stream.write_all(request.as_bytes()).await.map_err(failed)?;
+        let (mut answer, mut length) = ([0; ANSWER_BYTES], 0);
+        while length < ANSWER_BYTES && !answer[..length].contains(&b'\n') {
+            match stream.read(&mut answer[length..]).await.map_err(failed)? {
+                0 => break,
+                bytes => length += bytes,
+            }
+        }
+        let (status, line) = status_of(&answer[..length]);
+        let hint = if matches!(status, Some(400 | 403 | 421)) { " (`health.headers` sets `Host` and others)" } else { "" };
+        Ok((status, format!("{address}{path} answers: {line}{hint}")))
+    };
+    within(patience, beside, request.port, get).await
+}
+
+/// The status of a response, and its first line for the user.
+fn status_of(answer: &[u8]) -> (Option<u16>, String) {
+    let line = answer.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    // RFC 9112, section 4: HTTP-version SP status-code SP [ reason-phrase ].
+    let status =
+        line.strip_prefix(b"HTTP/1.").and_then(|rest| rest.get(2..5)).and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
+    (status, if line.is_empty() { "nothing".into() } else { readable(line) })
+}
+
+async fn within<T>(
+    patience: Duration,
+    beside: Beside,
+    port: u16,
+    talk: impl AsyncFnOnce(Async<TcpStream>, SocketAddr) -> Result<T, String>,
+) -> Option<Result<T, String>> {
+    let over = beside.over.clone();
+    let talked = async {
+        let opened = helpers::unblock(move || open(&beside, port)).await;
+        Some(match opened.map_err(|error| format!("cannot make a connection: {error}")) {
+            Ok((socket, address)) => match connected(socket, address).await {
+                Ok(stream) => talk(stream, address).await,
+                Err(error) => Err(format!("cannot connect to {address}: {error}")),
+            },
+            Err(why) => Err(why),
+        })
+    };
+    let late = async {
+        async_io::Timer::after(patience).await;
+        Some(Err(format!("no answer within {} ms", patience.as_millis())))
+    };
+    let told_to_end = async {
+        let _ = over.recv().await;
+        None
+    };
+    talked.or(late).or(told_to_end).await
+}
+
+/// Makes a socket in the task's network. Returns the socket, and the address of the task's port in that network.
+fn open(beside: &Beside, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
+    let task = &beside.task;
+    let family = |ip: IpAddr| if ip.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = move |ip| {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        socket_with(family(ip), SocketType::STREAM, flags, Some(ipproto::TCP)).map_err(io::Error::from)
+    };
+    // On a node without root, a relay process forwards connections to the container. The relay accepts connections even if the container is
+    // not listening, so first check that the container listens on the port.
+    if task.is_relayed() && !(task.ports.contains_key(&port) && open_ports::ports_of(task.pid)?.contains(&port)) {
+        return Err(io::Error::new(
+            ErrorKind::ConnectionRefused,
+            format!("the task does not listen on port {port}, or does not declare it"),
+        ));
+    }
+    if !task.has_own_network() || task.is_relayed() {
+        let port = task.ports.get(&port).copied().unwrap_or(port);
+        let ip = Some(own_address(&beside.node.host)).filter(|ip| !ip.is_unspecified()).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        return Ok((socket(ip)?, (ip, port).into()));
+    }
+    let first = task.process().hold()?.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "the task has ended"))?;
+    let inside = || {
+        // Only this temporary thread enters the task's network namespace, and the thread ends after it has created the socket.
+        move_into_thread_name_spaces(first.as_fd(), ThreadNameSpaceType::NETWORK)?;
+        socket(Ipv4Addr::LOCALHOST.into())
+    };
+    let made = thread::scope(|scope| scope.spawn(inside).join());
+    let made = made.unwrap_or_else(|_| Err(io::Error::other("the thread that creates the socket panicked")))?;
+    Ok((made, (Ipv4Addr::LOCALHOST, port).into()))
+}
+
+async fn connected(socket: OwnedFd, address: SocketAddr) -> io::Result<Async<TcpStream>> {
+    match connect(&socket, &address) {
+        Ok(()) | Err(Errno::INPROGRESS) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let stream = Async::new_nonblocking(TcpStream::from(socket))?;
+    stream.writable().await?;
+    match stream.get_ref().take_error()? {
+        Some(error) => Err(error),
+        None => Ok(stream),
+    }
+}
+
+/// Converts a task's output to one line of text without control characters, so that a terminal can show it.
+pub(crate) fn readable(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    let words = text.split(|c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER);
+    words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_good_status_line_passes() {
+        for good in ["HTTP/1.1 200 OK\r\nDate: x", "HTTP/1.0 302 Found\r\n", "HTTP/1.1 204\n", "HTTP/1.1 399 x"] {
+            assert!(is_good(status_of(good.as_bytes()).0), "{good}");
+        }
+        let bad = [
+            ("HTTP/1.1 503 Service\x1b Unavailable\r\nDate: x", "HTTP/1.1 503 Service Unavailable"),
+            ("HTTP/1.1 101 Switching", "HTTP/1.1 101 Switching"),
+            ("SSH-2.0-OpenSSH_9\r\n", "SSH-2.0-OpenSSH_9"),
+            ("HTTP/1.1 2", "HTTP/1.1 2"),
+            ("", "nothing"),
+        ];
+        for (answer, line) in bad {
+            let (status, shown) = status_of(answer.as_bytes());
+            assert_eq!((is_good(status), shown), (false, line.into()));
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! What the runner does for the process `discod links`: starts it, connects it with the networks of containers, and opens ports for it.
+//! That process forwards connections between services.
+
+use super::switch;
+use crate::{
+    container::network::{link_rules, switch::SharedSwitch},
+    health::probe,
+    message::Message,
+    record::TaskFile,
+};
+use async_channel::Sender;
+use disco_model::{
+    network::link::link_address,
+    services::{
+        runner::{LinkAnswer, LinkRequest, Resident},
+        service::USER_INGRESS,
+        task::TaskNumber,
+    },
+};
+use disco_os::{
+    descriptor, frame, helpers,
+    own_address::unbound,
+    port_holder::{self, Holder},
+    resident::{self, Home, Rank, compat::Inspected},
+};
+use futures_lite::AsyncReadExt;
+use rustix::net::{self, SocketType, sockopt};
+use smol::Async;
+use std::{
+    io,
+    net::{SocketAddr, SocketAddrV4},
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    path::Path,
+    time::Duration,
+};
+
+/// The listen backlog: how many connections to a port may be waiting until `discod links` accepts them.
+const WAITING_MAX: i32 = 512;
+/// How long a task may take to accept a connection from `disco forward`.
+const ACCEPTED: Duration = Duration::from_secs(3);
+
+type Answered = (LinkAnswer, Option<OwnedFd>);
+
+/// `daemon`: the user id of the daemon.
+pub(crate) async fn serve(
+    stream: &Async<UnixStream>,
+    request: LinkRequest,
+    daemon: u32,
+    switch: &SharedSwitch,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let mut opens = None;
+    let mut listeners = Vec::new();
+    let answered = match request {
+        LinkRequest::Begin { folder, runner } => begin(Resident::Links, Rank::Current, folder, runner, daemon).await,
+        LinkRequest::BeginIngress { folder } => begin(Resident::Ingress, Rank::Current, folder, String::new(), daemon).await,
+        LinkRequest::BeginSuccessor { role, folder, runner } => begin(role, Rank::Successor, folder, runner, daemon).await,
+        LinkRequest::BindUdp { address, only_ipv6 } => bind_udp(&address, only_ipv6),
+        LinkRequest::ListenersOf { pid } => helpers::unblock(move || inspect(pid, daemon)?.listeners()).await.map(|found| {
+            listeners = found;
+            (LinkAnswer::Count(listeners.len()), None)
+        }),
+        LinkRequest::CountSockets { pid } => {
+            helpers::unblock(move || Ok((LinkAnswer::Count(inspect(pid, daemon)?.tcp_sockets()?.len()), None))).await
+        }
+        LinkRequest::Open { task, ports, listen } => match record_of(task, messages).await {
+            Some(task) if task.attachment().is_some() => Ok((LinkAnswer::Done, None)),
+            Some(task) => {
+                opens = Some(task.number());
+                helpers::unblock(move || open(&task, &ports, listen)).await
+            }
+            None => Ok((LinkAnswer::Refused(format!("task {} does not run", task.0)), None)),
+        },
+        LinkRequest::Find { task } => Ok((address_of(record_of(task, messages).await), None)),
+        LinkRequest::Listen { address, only_ipv6 } => helpers::unblock(move || listen(&address, only_ipv6)).await,
+        LinkRequest::Holder { address, udp } => holder(&address, udp, messages).await,
+        LinkRequest::Switch { own, host } => return switch::serve(stream, own, host, switch, messages).await,
+        LinkRequest::Sockets { count, for_visitors } => switch.with(move |switch| switch.sockets(count, for_visitors)).await.map(|made| {
+            listeners = made;
+            (LinkAnswer::Count(listeners.len()), None)
+        }),
+        LinkRequest::Traffic => switch.with(|switch| switch.traffic()).await.map(|rows| (LinkAnswer::Traffic(rows), None)),
+        LinkRequest::Connect { task, port } => connect(task, port, messages).await,
+    };
+    let (answer, socket) = answered.unwrap_or_else(|error| (LinkAnswer::Refused(error.to_string()), None));
+    frame::send(&mut &*stream, &answer).await?;
+    for socket in socket.into_iter().chain(listeners) {
+        descriptor::send(stream, socket).await?;
+    }
+    if let Some(task) = opens.filter(|_| !matches!(answer, LinkAnswer::Refused(_))) {
+        if let LinkAnswer::NodeNetwork { .. } = answer {
+            let _ = (&*stream).read(&mut [0]).await;
+        }
+        let _ = messages.send(Message::Linked(task)).await;
+    }
+    Ok(())
+}
+
+async fn running(messages: &Sender<Message>) -> Vec<TaskFile> {
+    let (answer, tasks) = async_channel::bounded(1);
+    let _ = messages.send(Message::Running { answer }).await;
+    tasks.recv().await.unwrap_or_default()
+}
+
+async fn holder(address: &str, udp: bool, messages: &Sender<Message>) -> io::Result<Answered> {
+    let address: SocketAddr = address.parse().map_err(io::Error::other)?;
+    // Look at the tasks first, so that one that ends meanwhile is not taken for another program.
+    if running(messages)
+        .await
+        .iter()
+        .any(|task| task.ports.values().any(|port| *port == address.port()) && !task.order.spec.has_own_network())
+    {
+        return Ok((LinkAnswer::Done, None));
+    }
+    Ok(match helpers::unblock(move || Holder::of(address, udp)).await {
+        None | Some(Holder::Disco(_)) => (LinkAnswer::Done, None),
+        Some(other) => (LinkAnswer::Holder(other.to_string()), None),
+    })
+}
+
+async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<TaskFile> {
+    // The supervisor may still list tasks that have ended, so skip those. The records of such tasks have no network any more, so they would
+    // seem to use the node's network.
+    running(messages).await.into_iter().find(|task| task.number() == number && task.exit.is_none())
+}
+
+async fn connect(task: TaskNumber, port: u16, messages: &Sender<Message>) -> io::Result<Answered> {
+    let (answer, beside) = async_channel::bounded(1);
+    let _ = messages.send(Message::Exec { task, answer }).await;
+    let connected = match beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into())) {
+        Ok(beside) => probe::connection(beside, port, ACCEPTED).await,
+        Err(why) => Some(Err(why)),
+    };
+    let _ = messages.send(Message::ExecOver).await;
+    let replaced = || Err("the program that runs the tasks is being replaced: try again".into());
+    let socket = connected.unwrap_or_else(replaced).map_err(io::Error::other)?;
+    Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket.into())))
+}
+
+async fn begin(role: Resident, rank: Rank, folder: String, runner: String, daemon: u32) -> io::Result<Answered> {
+    let start = move || {
+        Home { folder: Path::new(&folder), role }.start(
+            rank,
+            Path::new("/proc/self/exe"),
+            resident::own_program()?.as_str(),
+            Path::new(&runner),
+            daemon,
+        )
+    };
+    helpers::unblock(start).await.map(|()| (LinkAnswer::Done, None))
+}
+
+/// The daemon gains no rights by this: it has started the processes of these two users, and may run programs in its tasks anyway.
+fn inspect(pid: u32, daemon: u32) -> io::Result<Inspected> {
+    Inspected::open(pid, &[daemon, USER_INGRESS])
+}
+
+fn open(task: &TaskFile, ports: &[(u8, u16)], listen: bool) -> io::Result<Answered> {
+    if task.network.is_none() {
+        return Ok((LinkAnswer::NodeNetwork { pid: task.pid, started: task.started }, None));
+    }
+    let ports: Vec<SocketAddrV4> = ports.iter().map(|(index, port)| SocketAddrV4::new(link_address(*index), *port)).collect();
+    Ok(match link_rules::open(task.pid, &ports, listen)? {
+        Some(socket) => (LinkAnswer::Socket { pid: task.pid, started: task.started }, Some(socket)),
+        None => (LinkAnswer::Done, None),
+    })
+}
+
+fn address_of(task: Option<TaskFile>) -> LinkAnswer {
+    let Some(task) = task else { return LinkAnswer::Refused("the task does not run".into()) };
+    if let Some(switched) = task.switched {
+        return LinkAnswer::InSwitch(switched.address);
+    }
+    match task.network {
+        None if task.is_relayed() => LinkAnswer::Ports(task.ports),
+        None => LinkAnswer::NodeNetwork { pid: task.pid, started: task.started },
+        Some(network) => match network.own {
+            Some(address) => LinkAnswer::Address(address),
+            None => LinkAnswer::Refused("the task was started by an earlier release: restart its service".into()),
+        },
+    }
+}
+
+fn listen(address: &str, only_ipv6: bool) -> io::Result<Answered> {
+    let address: SocketAddr = address.parse().map_err(io::Error::other)?;
+    let socket = unbound(address, SocketType::STREAM, only_ipv6)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    net::bind(&socket, &address).map_err(|error| port_holder::explain(error.into(), address.port()))?;
+    net::listen(&socket, WAITING_MAX)?;
+    Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket)))
+}
+
+fn bind_udp(address: &str, only_ipv6: bool) -> io::Result<Answered> {
+    let address: SocketAddr = address.parse().map_err(io::Error::other)?;
+    let socket = unbound(address, SocketType::DGRAM, only_ipv6)?;
+    net::bind(&socket, &address)?;
+    Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket)))
+}

@@ -1,0 +1,4 @@
+//! The runner's part in the node's network: the switch, and the process `discod links`.
+
+pub mod links;
+pub(super) mod switch;

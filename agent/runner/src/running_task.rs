@@ -1,0 +1,170 @@
+//! What the runner knows about a running task.
+
+use super::{cgroups::pause, health::check::Checks, record::TaskFile, setup::ports::Reserved, tasks::watch::StopWish};
+use async_channel::Sender;
+use disco_model::{
+    network::table::Attachment,
+    services::task::{TaskEvent, TaskNumber},
+};
+use disco_os::helpers;
+use std::{collections::BTreeMap, path::Path};
+
+pub(super) struct Running {
+    pub ports: BTreeMap<u16, u16>,
+    /// The TCP ports on which the task listens in its own network, once they are known.
+    pub listening: Option<Vec<u16>>,
+    pub pid: u32,
+    /// Kept here, because reading the records at each test of the disks would take much more memory.
+    pub written: Option<crate::storage::disk_report::Written>,
+    pub cgroup: Option<String>,
+    pub stop: Sender<StopWish>,
+    /// A message on this channel reports that the task's links (its connections to other services) are open. The task's program waits for
+    /// that message before it starts.
+    pub linked: Sender<()>,
+    /// `None`: the task has no health check.
+    pub checks: Option<Checks>,
+    /// Forget the task as soon as it has ended.
+    pub forget: bool,
+    pub is_stopping: bool,
+    /// The numbers of its volumes.
+    volumes: Vec<u64>,
+    /// The daemon has paused the task.
+    is_paused: bool,
+    /// The task is paused because one of its volumes is being copied.
+    is_copied: bool,
+    /// Whether `disco exec` or `disco run` has asked to run a program in the task's environment.
+    pub used: bool,
+    /// The task's program has started. Until then, a container still has the node's root file system.
+    pub has_begun: bool,
+    /// See `TaskOrder::takes_over`.
+    takes_over: bool,
+    attachment: Option<Attachment>,
+    /// The task whose network it shares, and how it is stopped when that one has ended.
+    joins: Option<(TaskNumber, StopWish)>,
+    _reserved: Reserved,
+}
+
+impl Running {
+    pub(crate) fn new(task: &TaskFile, stop: Sender<StopWish>, linked: Sender<()>, reserved: Reserved, has_begun: bool) -> Running {
+        let (ports, pid, cgroup) = (task.ports.clone(), task.pid, task.cgroup.clone());
+        let with_owner = || StopWish {
+            signal: task.order.spec.stop_signal,
+            timeout_ms: task.order.spec.stop_timeout_ms,
+            failure: Some("the task whose network it shares has ended".into()),
+            drains: false,
+        };
+        Running {
+            attachment: task.attachment(),
+            joins: task.order.joins.filter(|_| task.stopping.is_none()).map(|owner| (owner, with_owner())),
+            ports,
+            listening: None,
+            written: crate::storage::disk_report::Written::of(task),
+            pid,
+            cgroup,
+            stop,
+            linked,
+            checks: None,
+            forget: false,
+            is_stopping: task.stopping.is_some(),
+            volumes: task.order.volumes.clone(),
+            is_paused: false,
+            is_copied: false,
+            used: false,
+            has_begun,
+            takes_over: task.order.takes_over(),
+            _reserved: reserved,
+        }
+    }
+
+    /// Builds the event that reports the task as up. If the task has no health check, `ready` decides whether the event marks the task as
+    /// ready.
+    pub(crate) fn up(&self, ready: bool) -> TaskEvent {
+        if self.takes_over && !self.has_begun {
+            return TaskEvent::Building;
+        }
+        let ready = self.has_begun && self.checks.as_ref().map_or(ready, |checks| checks.passed);
+        TaskEvent::Up {
+            pid: self.pid,
+            ports: self.ports.clone(),
+            ready,
+            limits: self.checks.as_ref().map(Checks::limits),
+            attachment: self.attachment,
+        }
+    }
+
+    pub(crate) fn go_on_checking(&mut self) {
+        self.checks.iter_mut().for_each(Checks::go_on);
+    }
+
+    /// Asks the task to stop. If the channel is full, the request is dropped, because several stop requests are already waiting.
+    pub(crate) fn stop(&mut self, wish: StopWish) {
+        (self.joins, self.is_stopping) = (None, true);
+        self.checks.iter_mut().for_each(Checks::rest);
+        let _ = self.stop.try_send(wish);
+        // The task may still be waiting for its links to open. The stop request is handled only after the program has started, so let the
+        // program start now.
+        self.let_run();
+    }
+
+    /// Stops the task if it shares the network of `ended`, because the next run of that task gets a new network.
+    pub(crate) fn end_with(&mut self, ended: TaskNumber) {
+        if let Some((_, wish)) = self.joins.take_if(|(owner, _)| *owner == ended) {
+            self.stop(wish);
+        }
+    }
+
+    /// Lets the task's program start. Normally called when the task's links are open.
+    pub(crate) fn let_run(&self) {
+        // If the channel is full or closed, the message was already sent or is no longer needed.
+        let _ = self.linked.try_send(());
+    }
+
+    /// Pauses (`on`) or resumes the task at the daemon's request. While one of the task's volumes is being copied, the task stays paused
+    /// until the copy no longer needs the pause.
+    pub(crate) async fn pause(&mut self, number: TaskNumber, on: bool) {
+        self.is_paused = on;
+        if !self.is_copied {
+            self.freeze(number, on).await;
+        }
+    }
+
+    /// Ends any pause, because a paused task would not hear its signal.
+    pub(crate) async fn resume(&mut self, number: TaskNumber) {
+        if self.is_paused || self.is_copied {
+            self.freeze(number, false).await;
+        }
+    }
+
+    /// Pauses or resumes the task's processes on a helper thread. This can be slow, because the kernel must visit every process of the
+    /// task, and a task may have very many.
+    async fn freeze(&mut self, number: TaskNumber, on: bool) -> bool {
+        // Suspend the health checks, because a paused task cannot answer them.
+        if on {
+            self.checks.iter_mut().for_each(Checks::rest);
+        }
+        let (pid, cgroup) = (self.pid, self.cgroup.clone());
+        let paused = helpers::unblock(move || pause::pause(pid, cgroup.as_deref().map(Path::new), on)).await;
+        if let Err(error) = &paused {
+            log::warn!("cannot {} task {}: {error}", if on { "pause" } else { "resume" }, number.0);
+        }
+        if !on {
+            self.go_on_checking();
+        }
+        paused.is_ok()
+    }
+}
+
+/// Pauses (`on`) or resumes the tasks that use this volume, so that the volume can be copied. Returns whether all of them were paused. On
+/// resuming, the result is false if a task started after the pause began, because that task was never paused.
+pub(super) async fn hold(tasks: &mut BTreeMap<TaskNumber, Running>, volume: u64, on: bool) -> bool {
+    let mut all_paused = true;
+    for (number, task) in tasks.iter_mut().filter(|(_, task)| task.volumes.contains(&volume)) {
+        let was_copied = std::mem::replace(&mut task.is_copied, on);
+        let is_done = task.is_paused || task.freeze(*number, on).await;
+        all_paused &= is_done && (on || was_copied);
+        if let Some(group) = task.cgroup.clone() {
+            all_paused &= helpers::unblock(move || pause::for_copy(Path::new(&group), on)).await;
+        }
+    }
+    all_paused
+}

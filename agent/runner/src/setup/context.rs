@@ -1,0 +1,263 @@
+//! Prepares what every task needs before its process is forked: a folder, a pipe for its output and a control group. These steps are the
+//! same for containers and for programs that run directly on the node.
+
+use super::ports::Reserved;
+use crate::{
+    cgroups::{
+        groups,
+        groups::{Cgroups, Limits},
+    },
+    lease::NodeLease,
+    record::{TaskFile, Tasks, id_of},
+    task_logs::pipe,
+};
+use disco_model::{
+    network::link::link_variable,
+    projects::secret::TaskSecrets,
+    services::{container::ImageConfig, runner::NodeInfo, service::ServiceSpec, task::TaskOrder},
+};
+use disco_os::{
+    process::ProcessRecord,
+    syscall::{HeldChild, Identity, ProcessHandle, Program},
+    user::Users,
+};
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, Write},
+    os::fd::OwnedFd,
+    path::PathBuf,
+    sync::Arc,
+};
+
+/// The priority of a task with a CPU limit, if no cgroup can enforce that limit.
+const NICE: i32 = 10;
+
+/// What the runner needs to start tasks.
+#[derive(Clone)]
+pub(crate) struct Means {
+    pub tasks: Tasks,
+    pub cgroups: Option<Arc<Cgroups>>,
+    pub users: Arc<Users>,
+    /// Folders that belong to Disco itself. Containers may not mount them.
+    pub own: Arc<Vec<PathBuf>>,
+    /// The daemon's data dir.
+    pub daemon: Arc<std::path::Path>,
+    pub lease: Arc<NodeLease>,
+}
+
+/// The task to start, and how many times it was started before.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub order: TaskOrder,
+    pub restarts: u32,
+    /// The secrets that `order` refers to. Never write them to the disk.
+    pub secrets: TaskSecrets,
+    /// The id of the daemon's call.
+    pub call: u64,
+    /// The configuration of its image, if it is a container.
+    pub image: Option<Box<ImageConfig>>,
+}
+
+/// A task whose process has been forked and whose record has been written.
+#[derive(Debug)]
+pub(crate) struct Started {
+    pub task: TaskFile,
+    pub process: ProcessHandle,
+    /// The reading end of the pipe that the program writes to.
+    pub output: OwnedFd,
+    pub reserved: Reserved,
+}
+
+/// The resources that were prepared for a task before its process is forked.
+pub(crate) struct Stage {
+    pub folder: PathBuf,
+    pub output: OwnedFd,
+    /// What the control group can limit.
+    limits: Limits,
+    log: File,
+    null: File,
+    /// Takes the place of `null` and `log` for the task's program.
+    terminal: Option<File>,
+    cgroup: Option<PathBuf>,
+}
+
+impl Stage {
+    /// `owner`: the user that the task will run as.
+    pub(crate) fn set(means: &Means, order: &TaskOrder, restarts: u32, owner: Option<&Identity>) -> Result<Stage, String> {
+        let spec = &order.spec;
+        let limits = means.cgroups.as_ref().map(|cgroups| cgroups.limits()).unwrap_or_default();
+        let folder = means.tasks.make_folder(order.number).map_err(unrecorded)?;
+        means.tasks.set_passed(order.number, false).map_err(unrecorded)?;
+        let (output, mut log) =
+            pipe::make(&folder.join(pipe::NAME), owner).map_err(|error| format!("cannot make a pipe for its output: {error}"))?;
+        if restarts == 0 {
+            let _ = log.write_all(not_enforced(spec, limits).as_bytes());
+        }
+        let null = File::open("/dev/null").map_err(|error| format!("cannot open /dev/null: {error}"))?;
+        let mut cgroup = None;
+        if let Some(cgroups) = &means.cgroups {
+            match cgroups.make(&order.number.0.to_string(), spec.memory.filter(|_| limits.memory), spec.cpus_milli.filter(|_| limits.cpu)) {
+                Ok((path, limited)) => {
+                    if !limited && restarts == 0 {
+                        let _ = log.write_all(b"disco: this node could not set the limits of this task's cgroup: it runs without them\n");
+                    }
+                    cgroup = Some(path);
+                }
+                Err(error) if limits.any() => return Err(format!("cannot make its cgroup: {error}")),
+                Err(_) => {}
+            }
+        }
+        Ok(Stage { folder, output, limits, log, null, terminal: None, cgroup })
+    }
+
+    /// The task's nice value. A lower priority takes the place of a CPU limit that this node cannot enforce.
+    pub(crate) fn nice(&self, spec: &ServiceSpec) -> i32 {
+        if spec.cpus_milli.is_some() && !self.limits.cpu { NICE } else { 0 }
+    }
+
+    /// Writes a line to the task's log.
+    pub(crate) fn note(&self, text: &str) {
+        let _ = (&self.log).write_all(format!("disco: {text}\n").as_bytes());
+    }
+
+    /// Limits the number of the task's processes and threads. `false`: this node cannot do it.
+    pub(crate) fn limit_processes(&self, means: &Means, max: u32) -> bool {
+        let limited = means.cgroups.as_ref().zip(self.cgroup.as_ref());
+        limited.is_some_and(|(cgroups, leaf)| cgroups.limit_processes(leaf, max))
+    }
+
+    pub(crate) fn use_terminal(&mut self, terminal: File) {
+        self.terminal = Some(terminal);
+    }
+
+    pub(crate) fn fork(&mut self, program: &Program) -> Result<HeldChild, String> {
+        // Close our copy of the terminal afterwards, so that its other end sees when the task has ended.
+        let terminal = self.terminal.take();
+        let stdio = terminal.as_ref().map_or([&self.null, &self.log, &self.log], |terminal| [terminal; 3]);
+        let child = fork(program, stdio, &mut self.cgroup, self.limits.any())?;
+        spare_nothing(child.pid);
+        Ok(child)
+    }
+
+    /// Forks one of Disco's helper processes for the task. The helper is outside the task's control group, but its output goes to the
+    /// task's log.
+    pub(crate) fn fork_beside(&self, program: &Program, input: Option<&File>) -> Result<HeldChild, String> {
+        HeldChild::fork(program, [input.unwrap_or(&self.null), &self.log, &self.log], None).map_err(|error| format!("cannot fork: {error}"))
+    }
+
+    /// Builds the task's record, and opens a handle to its first process. That process waits until the record is written.
+    pub(crate) fn describe(
+        &self,
+        node: &NodeInfo,
+        request: Request,
+        pid: u32,
+        ports: BTreeMap<u16, u16>,
+    ) -> Result<(TaskFile, ProcessHandle), String> {
+        let gone = || "it ended before its program started".to_owned();
+        let record = ProcessRecord::of(pid).map_err(|error| error.to_string())?.ok_or_else(gone)?;
+        let process = ProcessHandle::open(record.pid, record.started).map_err(|error| error.to_string())?.ok_or_else(gone)?;
+        let ProcessRecord { pid, started, boot } = record;
+        let Request { order, restarts, secrets: _, call, image } = request;
+        let task = TaskFile {
+            node: node.node,
+            order,
+            restarts,
+            pid,
+            started,
+            boot,
+            ports,
+            cgroup: self.cgroup.as_ref().map(|path| path.to_string_lossy().into_owned()),
+            exit: None,
+            call: Some(call),
+            failure: None,
+            image,
+            network: None,
+            stopping: None,
+            switched: None,
+        };
+        Ok((task, process))
+    }
+
+    /// Removes the control group of a task that could not start. Its processes must have ended.
+    pub(crate) fn strike(&self, means: &Means) {
+        if let (Some(cgroups), Some(leaf)) = (&means.cgroups, &self.cgroup) {
+            let _ = cgroups.remove(leaf);
+        }
+    }
+}
+
+/// Forks the child into its cgroup. If the kernel refuses to put it there, `cgroup` becomes `None`, and the child runs without a cgroup.
+/// But on a node where cgroups enforce the limits of tasks (`can_limit`), the function returns an error instead.
+pub(crate) fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, can_limit: bool) -> Result<HeldChild, String> {
+    if let Some(group) = cgroup.as_deref().and_then(|path| File::open(path).ok())
+        && let Ok(child) = HeldChild::fork(program, stdio, Some(&group))
+    {
+        return Ok(child);
+    }
+    let child = HeldChild::fork(program, stdio, None).map_err(|error| format!("cannot fork: {error}"))?;
+    match cgroup.as_deref().map(|path| groups::enter(path, child.pid)) {
+        Some(Err(error)) if can_limit => return Err(format!("cannot enter its cgroup: {error}")),
+        Some(Err(_)) => *cgroup = None,
+        _ => {}
+    }
+    Ok(child)
+}
+
+/// If memory runs out, the kernel should kill a task before it kills the daemon. But the service manager may protect the daemon with a
+/// negative score (`OOMScoreAdjust=`, proc_pid_oom_score_adj(5)), which its children inherit. So if a task's score is negative, this
+/// function resets it to 0. A positive score stays unchanged, because it only makes the kernel kill the task sooner.
+pub(crate) fn spare_nothing(pid: u32) {
+    let path = format!("/proc/{pid}/oom_score_adj");
+    let spared = fs::read_to_string(&path).is_ok_and(|text| text.trim().parse().is_ok_and(|score: i32| score < 0));
+    if spared && let Err(error) = fs::write(&path, "0") {
+        log::warn!("cannot write {path}: {error}");
+    }
+}
+
+/// Lines for the task's log. Nothing takes the place of a memory limit: RLIMIT_DATA counts memory that is only reserved, such as the stacks
+/// of threads, and so breaks programs that use little.
+fn not_enforced(spec: &ServiceSpec, limits: Limits) -> String {
+    let mut text = String::new();
+    if spec.memory.is_some() && !limits.memory {
+        text.push_str("disco: this node has no cgroup that limits memory: `memory` is not enforced; `disco doctor` says more\n");
+    }
+    if spec.cpus_milli.is_some() && !limits.cpu {
+        text.push_str(&format!(
+            "disco: this node has no cgroup that limits CPU time: `cpus` is not enforced, and the task runs with a lower priority (nice {NICE})\n"
+        ));
+    }
+    text
+}
+
+/// This environment variable is set for programs that `disco exec` starts. These programs run in a task's environment, and the variable
+/// shows that they are not processes of the task itself.
+pub(crate) const BESIDE: &str = "DISCO_EXEC=yes";
+
+/// Returns the environment variables by which administrators and the `sweep` module recognize a task's processes. Variables from
+/// other sources must not override them.
+pub(crate) fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, String); 5] {
+    [
+        ("DISCO_SERVICE", order.service.clone()),
+        ("DISCO_TASK", id_of(order)),
+        ("DISCO_NODE", node.node.to_string()),
+        ("DISCO_NODE_NAME", node.name.clone()),
+        ("DISCO_ADDRESS", node.host.clone()),
+    ]
+}
+
+/// Returns the environment variables that tell the task where to reach each linked service, like `DB_HOST` and `DB_PORT`. `host` takes a
+/// link's name and index, and returns the value of its host variable.
+pub(crate) fn link_variables(order: &TaskOrder, host: impl Fn(&str, u8) -> String) -> Vec<(String, String)> {
+    let mut variables = Vec::new();
+    for (name, index) in order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..) {
+        variables.push((link_variable(name, "HOST"), host(name, index)));
+        variables.extend(order.link_ports.get(name).map(|port| (link_variable(name, "PORT"), port.to_string())));
+    }
+    variables
+}
+
+/// Formats the error message for a task whose record could not be written.
+pub(crate) fn unrecorded(error: io::Error) -> String {
+    format!("cannot write its record: {error}")
+}

@@ -1,0 +1,102 @@
+//! Checks that a volume is there, and counts its files and bytes.
+
+use super::loop_volume;
+use disco_model::{
+    services::runner::VolumeData,
+    volumes::copies::{LATEST, restore_command},
+};
+use disco_os::helpers;
+use std::{
+    fs, io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+/// The time limit for counting. It is short, because the user is waiting for the answer.
+const COUNT_FOR: Duration = Duration::from_secs(10);
+
+/// Checks that this node still has a volume that was filled earlier. `name`: its full name. `had_much`: see `TaskOrder::had_data`.
+///
+/// # Errors
+/// Nothing is at its path, or only an empty folder. The message is meant for the user. The path comes last, because the status shortens
+/// long messages.
+pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<bool>) -> Result<(), String> {
+    let restore = restore_command(&name, LATEST);
+    helpers::unblock(move || match fs::symlink_metadata(&path) {
+        Ok(about) if had_much.is_some_and(|had_much| had_much || is_untouched(&about)) && is_empty(&name, &path) => Err(format!(
+            "volume {name} is empty, but its copy has data: put the files back, or run {restore} or \
+             `disco volume backup {name} --accept` (start empty)"
+        )),
+        Ok(_) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
+            "the folder of volume {name} is gone: put it back, or run {restore} or \
+             `disco volume rm {name}` (start empty); it was {}",
+            path.display()
+        )),
+        Err(error) => Err(format!("cannot use the volume {name}: {}: {error}", path.display())),
+    })
+    .await
+}
+
+/// A volume that cannot be mounted does not count: the task's own attempt says why.
+fn is_empty(name: &str, path: &Path) -> bool {
+    let mounted = (!name.starts_with('/') && loop_volume::needs_mount(path)).then(|| loop_volume::mount(path).ok()).flatten();
+    fs::read_dir(mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::Mounted::data))
+        .is_ok_and(|mut entries| entries.next().is_none())
+}
+
+/// Whether nothing was ever added to this folder or removed from it. Then no service has emptied it: it has replaced the real one.
+fn is_untouched(folder: &fs::Metadata) -> bool {
+    folder.created().is_ok_and(|created| folder.modified().is_ok_and(|modified| modified == created))
+}
+
+/// Returns how much data a volume has. If there are very many files, stops after `COUNT_FOR` and marks the result as partial.
+///
+/// # Errors
+/// The volume is a file system image (because it has a `size`) and cannot be mounted.
+pub fn look(path: &Path) -> io::Result<VolumeData> {
+    count(path, Some(Instant::now() + COUNT_FOR))
+}
+
+/// `until`: when to stop counting; `None`: count all files.
+pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeData> {
+    let mounted = loop_volume::needs_mount(path).then(|| loop_volume::mount(path)).transpose()?;
+    let top = mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::Mounted::data);
+    let mut data = VolumeData { path: path.to_string_lossy().into_owned(), exists: top.exists(), ..VolumeData::default() };
+    let mut folders = vec![top];
+    while let Some(folder) = folders.pop() {
+        // Ignore errors, because a running service may delete files at any time.
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            let Ok(about) = entry.metadata() else { continue };
+            if about.is_dir() {
+                folders.push(entry.path());
+            } else {
+                data.files += 1;
+            }
+            // Divide by the number of hard links, so that a file with several links is counted only once in total.
+            data.bytes += about.blocks() * 512 / if about.is_dir() { 1 } else { about.nlink().max(1) };
+        }
+        if until.is_some_and(|until| Instant::now() >= until) && !folders.is_empty() {
+            data.is_partial = true;
+            break;
+        }
+    }
+    Ok(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_in_all_folders_count() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let path = folder.path().join("data.3");
+        assert!(!look(&path).expect("there is no image to mount").exists);
+        fs::create_dir_all(path.join("inner")).expect("the disk works");
+        fs::write(path.join("inner/file"), vec![7; 10_000]).expect("the disk works");
+        let data = look(&path).expect("it is a folder");
+        assert!(data.exists && !data.is_partial && data.files == 1 && data.bytes >= 10_000, "{data:?}");
+    }
+}

@@ -1,0 +1,438 @@
+//! Runs a program beside a running task: with the task's user, working directory and environment. This is for `disco exec` and for health
+//! checks.
+//!
+//! The program is not part of the task: the task may end while the program runs. (But when a container ends, so do all programs in it.)
+//! When the connection to the daemon closes, the runner kills the program with all that it has started. If a program of `disco exec` ends
+//! by itself, what it has started in the background stays (see `background`).
+
+use super::{background, start};
+use crate::{
+    cgroups::{groups, groups::EXEC},
+    container,
+    record::TaskFile,
+    setup::{
+        context,
+        context::{BESIDE, Means},
+    },
+};
+use async_channel::{Receiver, Sender};
+use disco_model::{
+    projects::secret,
+    services::{
+        migration::awaits_program,
+        runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, TerminalSize},
+        task::Exit,
+    },
+};
+use disco_os::{
+    frame, helpers, process, syscall,
+    syscall::{ProcessHandle, Program, SIGKILL},
+};
+use futures_lite::{
+    AsyncReadExt, AsyncWriteExt, FutureExt,
+    future::{try_zip, zip},
+};
+use rustix::{
+    fs::{Gid, OFlags, Uid},
+    pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
+    termios::{Winsize, tcsetwinsize},
+};
+use smol::Async;
+use std::{
+    fs::{File, OpenOptions},
+    io,
+    os::{
+        fd::OwnedFd,
+        unix::{ffi::OsStrExt, fs::OpenOptionsExt, net::UnixStream},
+    },
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+/// Bytes of output in one message.
+const PIECE: usize = 16 * 1024;
+/// After the program's end, at most this much more than a pipe holds is forwarded, because its descendants may write for ever. A terminal
+/// holds less than this.
+const LATE_BYTES_MAX: usize = 1024 * 1024;
+/// How many output messages may be queued.
+const AHEAD: usize = 4;
+/// How long to wait in total for the output of a program's descendants after the program has ended. Docker waits as long.
+const LAST_OUTPUT: Duration = Duration::from_secs(2);
+/// The same for a health check, whose time limit includes this wait.
+const LAST_OUTPUT_OF_CHECK: Duration = Duration::from_millis(200);
+/// How often to check whether the connection is still open.
+const HANG_UP_LOOK: Duration = Duration::from_secs(1);
+
+/// The task beside which a program runs.
+#[derive(Clone)]
+pub(crate) struct Beside {
+    pub node: Arc<NodeInfo>,
+    pub task: TaskFile,
+    /// Whether the task's own program has started. `disco exec` is refused until then.
+    pub has_begun: bool,
+    pub means: Means,
+    /// This channel closes when all programs that run beside tasks must end.
+    pub over: Receiver<()>,
+}
+
+impl Beside {
+    /// Whether this is a task of `disco run`, which exists only to run this program.
+    pub(crate) fn is_single(&self) -> bool {
+        awaits_program(&self.task.order.service)
+    }
+
+    /// Replaces the user in this copy of the task's declaration. So the same rules apply as for a user that a service declares.
+    pub(crate) fn with_user(mut self, user: Option<String>) -> Result<Beside, String> {
+        if self.task.image.is_none() && user.as_ref().is_some_and(|user| user.contains(':')) {
+            return Err("a group can be chosen only in a container: name the user alone".into());
+        }
+        self.task.order.spec.user = user.or(self.task.order.spec.user);
+        Ok(self)
+    }
+}
+
+/// Runs the program and forwards its input and output, until the program has ended or the connection is closed.
+/// `user`: the program runs as this user, and not as the task's.
+pub(crate) async fn serve(
+    stream: &Async<UnixStream>,
+    beside: Result<Beside, String>,
+    order: ExecOrder,
+    user: Option<String>,
+) -> io::Result<()> {
+    let beside = beside.and_then(|beside| if beside.has_begun { Ok(beside) } else { Err("the task has not started yet".into()) });
+    if let Some(signal) = order.signal {
+        let send = |beside: Beside| {
+            let sent = beside.task.process().hold().and_then(|held| held.map_or(Ok(false), |process| process.signal(signal.into())));
+            sent.map_err(|error| format!("cannot send the signal {signal}: {error}"))
+        };
+        if let Err(why) = beside.and_then(send) {
+            return frame::send(&mut &*stream, &ExecOutput::Refused(why)).await;
+        }
+        frame::send(&mut &*stream, &ExecOutput::Started).await?;
+        return frame::send(&mut &*stream, &ExecOutput::Ended(Exit::Code(0))).await;
+    }
+    let started = match beside.and_then(|beside| beside.with_user(user)) {
+        Ok(beside) => helpers::unblock(move || start(&beside, &order).map(|running| (running, Box::new(beside)))).await,
+        Err(why) => Err(why),
+    };
+    let (running, beside) = match started {
+        Ok(started) => started,
+        Err(why) => return frame::send(&mut &*stream, &ExecOutput::Refused(why)).await,
+    };
+    frame::send(&mut &*stream, &ExecOutput::Started).await?;
+    running.relay(stream, Arc::new(beside.task), &beside.over).await
+}
+
+/// A running program. Dropping this value kills the program and all processes that it has started.
+pub(crate) struct Running {
+    pid: u32,
+    group: Option<PathBuf>,
+    process: Async<ProcessHandle>,
+    input: Option<Async<File>>,
+    output: Async<File>,
+    error: Option<Async<File>>,
+    /// The program is being reaped, so its process id may soon belong to another process.
+    is_over: AtomicBool,
+}
+
+impl Running {
+    /// Reaps the program. The processes that it left behind go to the task `heir`; without one, they are killed. Only the first call does
+    /// this. The work continues even if the caller drops the future.
+    fn finish(&self, heir: Option<Arc<TaskFile>>) -> impl Future<Output = Exit> + Send + 'static {
+        let (pid, group, first) = (self.pid, self.group.clone(), !self.is_over.swap(true, Ordering::Relaxed));
+        let status = helpers::unblock(move || {
+            if !first {
+                return None;
+            }
+            if !heir.is_some_and(|task| background::hand_over(group.as_deref(), &task)) {
+                process::end_session(pid);
+            }
+            let reap = move || {
+                let status = syscall::wait_for(pid);
+                if let Some(group) = group {
+                    let _ = groups::kill(&group);
+                    let _ = groups::remove(&group);
+                }
+                status
+            };
+            // A program with unsent writes to a silent NFS server outlives SIGKILL. It must not keep one of the few helper threads.
+            let lingers =
+                matches!(ProcessHandle::of_child(pid).and_then(|process| process.wait(std::time::Duration::from_secs(2))), Ok(false));
+            if lingers && std::thread::Builder::new().spawn(reap.clone()).is_ok() { None } else { reap() }
+        });
+        async { status.await.map_or(Exit::Unknown, Exit::from) }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.process.get_ref().signal(SIGKILL);
+        drop(self.finish(None));
+    }
+}
+
+/// Starts a program, but does not wait for it to exit. Starting it blocks the calling thread.
+pub(crate) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, String> {
+    let task = &beside.task;
+    // The program gets the same limits as the task, but its own control group. In the task's group, the program would keep the task from
+    // ending.
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    let name = format!("{}{EXEC}{}", task.number().0, LAST.fetch_add(1, Ordering::Relaxed));
+    let limits = (task.order.spec.memory, task.order.spec.cpus_milli);
+    let cgroups = beside.means.cgroups.as_ref();
+    let mut group = cgroups.and_then(|cgroups| cgroups.make(&name, limits.0, limits.1).ok()).map(|(path, _)| path);
+    group.iter().filter(|_| task.order.spec.builds_on.is_some()).for_each(|group| groups::give_way(group));
+    let begun = match task.image {
+        None => start_on_node(beside, order, &mut group),
+        Some(_) => start_in_container(beside, order, &mut group),
+    };
+    let (pid, (input, output, error)) = begun.inspect_err(|_| {
+        let _ = group.as_deref().map(groups::remove);
+    })?;
+    let process = ProcessHandle::of_child(pid).and_then(Async::new_nonblocking).map_err(failed)?;
+    let open = |end: File| Async::new(end).map_err(failed);
+    Ok(Running {
+        pid,
+        group,
+        process,
+        input: Some(open(input)?),
+        output: open(output)?,
+        error: error.map(open).transpose()?,
+        is_over: AtomicBool::new(false),
+    })
+}
+
+fn failed(error: io::Error) -> String {
+    format!("cannot run it: {error}")
+}
+
+fn start_on_node(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), String> {
+    let task = &beside.task;
+    let user = beside.means.users.user_of(&task.order)?;
+    let mut environment = start::environment(&beside.node, &task.order, &order.secrets, user.as_ref(), &task.ports);
+    environment.extend(BESIDE.split_once('=').map(owned));
+    if order.terminal.is_some() {
+        environment.insert("TERM".into(), order.terminal_kind.clone());
+    }
+    let cwd = PathBuf::from(task.order.spec.cwd.as_deref().unwrap_or("/"));
+    // Only `disco run` may leave out the command.
+    let own = || secret::command_of(&task.order.spec, &order.secrets);
+    let command = &if order.command.is_empty() { own() } else { order.command.clone() };
+    let path = start::resolve(command, &environment, &cwd)?;
+    let program = start::program(&path, command, &environment, &cwd, user.as_ref())?;
+    let program = Program { terminal: order.terminal.is_some(), ..program };
+    let uid = program.identity.as_ref().map(|identity| identity.uid);
+    let (theirs, ours) = match order.terminal {
+        Some(size) => new_terminal(uid).and_then(|ends| terminal(ends, size)).map_err(failed)?,
+        None => pipes().map_err(failed)?,
+    };
+    let child = context::fork(&program, theirs.each_ref(), group, false)?;
+    let pid = child.pid;
+    context::spare_nothing(pid);
+    child.release().map_err(|failure| format!("cannot run {}: {}", path.display(), failure.source))?;
+    Ok((pid, ours))
+}
+
+fn start_in_container(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), String> {
+    let (theirs, ours) = match order.terminal {
+        Some(size) => container::open_terminal(&beside.task).and_then(|ends| terminal(ends, size)).map_err(failed)?,
+        None => pipes().map_err(failed)?,
+    };
+    let kind = order.terminal.is_some().then_some(order.terminal_kind.as_str());
+    let pid = container::start_beside(&beside.node, &beside.task, order, kind, theirs.each_ref(), group)?;
+    Ok((pid, ours))
+}
+
+fn owned((name, value): (&str, &str)) -> (String, String) {
+    (name.to_owned(), value.to_owned())
+}
+
+/// The runner's ends of the program's standard input, standard output and standard error.
+type Ours = (File, File, Option<File>);
+/// The program's three descriptors, and the runner's ends.
+type Ends = ([File; 3], Ours);
+
+fn pipes() -> io::Result<Ends> {
+    let ((input, to), (from, output), (errors, error)) = (io::pipe()?, io::pipe()?, io::pipe()?);
+    let file = |end: OwnedFd| File::from(end);
+    let theirs = [file(input.into()), file(output.into()), file(error.into())];
+    Ok((theirs, (file(to.into()), file(from.into()), Some(file(errors.into())))))
+}
+
+/// Opens a terminal on the node. Returns the runner's end and the program's end. `uid`: the user that will own the terminal. `None`: the
+/// runner's user owns it.
+fn new_terminal(uid: Option<u32>) -> io::Result<(OwnedFd, OwnedFd)> {
+    let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
+    grantpt(&ours)?;
+    unlockpt(&ours)?;
+    let path = ptsname(&ours, Vec::new())?;
+    let no_terminal_of_ours = OFlags::NOCTTY.bits().cast_signed();
+    let path = std::ffi::OsStr::from_bytes(path.as_bytes());
+    let theirs = OpenOptions::new().read(true).write(true).custom_flags(no_terminal_of_ours).open(path)?;
+    if let Some(uid) = uid {
+        rustix::fs::fchown(&theirs, Some(Uid::from_raw(uid)), None::<Gid>)?;
+    }
+    Ok((ours, theirs.into()))
+}
+
+/// Connects a program with a terminal of this size.
+fn terminal((ours, theirs): (OwnedFd, OwnedFd), size: TerminalSize) -> io::Result<Ends> {
+    resize(&ours, size)?;
+    let (ours, theirs) = (File::from(ours), File::from(theirs));
+    Ok(([theirs.try_clone()?, theirs.try_clone()?, theirs], (ours.try_clone()?, ours, None)))
+}
+
+fn resize(terminal: impl std::os::fd::AsFd, size: TerminalSize) -> io::Result<()> {
+    Ok(tcsetwinsize(terminal, Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 })?)
+}
+
+impl Running {
+    /// When this returns, the program has ended.
+    async fn relay(mut self, stream: &Async<UnixStream>, task: Arc<TaskFile>, over: &Receiver<()>) -> io::Result<()> {
+        let (outputs, written) = async_channel::bounded(AHEAD);
+        let mut input = self.input.take();
+        let program = async {
+            let errors = async {
+                if let Some(error) = &self.error {
+                    copy(error, ExecOutput::Err, &outputs, &self.process, PIECE, LAST_OUTPUT).await;
+                }
+            };
+            let copied = zip(copy(&self.output, ExecOutput::Out, &outputs, &self.process, PIECE, LAST_OUTPUT), errors);
+            // Reap at once, however slowly the output is read: a container cannot end while one of its processes is not reaped.
+            let reaped = async {
+                let _ = self.process.readable().await;
+                self.finish(Some(task)).await
+            };
+            let (_, exit) = zip(copied, reaped).await;
+            let _ = outputs.send(ExecOutput::Ended(exit)).await;
+            outputs.close();
+            Ok(())
+        };
+        let write = async {
+            while let Ok(output) = written.recv().await {
+                frame::send(&mut &*stream, &output).await?;
+            }
+            Ok(())
+        };
+        let read = async {
+            while let Some(message) = frame::receive::<ExecInput>(&mut &*stream).await? {
+                match (message, &mut input) {
+                    // Ignore a write error, because a program may close its input without reading everything.
+                    (ExecInput::Data(data), Some(open)) => drop(open.write_all(&data).await),
+                    (ExecInput::Resize(size), Some(open)) => resize(open.get_ref(), size)?,
+                    (ExecInput::End, _) => input = None,
+                    (_, None) => {}
+                }
+            }
+            Ok(())
+        };
+        let told_to_end = async {
+            let _ = over.recv().await;
+            Ok(())
+        };
+        let relayed = async { try_zip(program, write).await.map(drop) }.or(read).or(hang_up(stream)).or(told_to_end).await;
+        let _ = self.process.get_ref().signal(SIGKILL);
+        self.finish(None).await;
+        relayed
+    }
+}
+
+impl Running {
+    /// Waits until the program has ended, and kills it if that takes too long. Returns its exit status (`None` if it was killed) and the
+    /// last `kept` bytes of its output. The whole result is `None` if the wait was aborted because the runner is being upgraded. When this
+    /// returns, none of the program's processes is left.
+    pub(crate) async fn until_ended(mut self, patience: Duration, kept: usize, over: &Receiver<()>) -> Option<(Option<Exit>, Vec<u8>)> {
+        self.input = None;
+        let (outputs, written) = async_channel::bounded(AHEAD);
+        let mut last = Vec::new();
+        let program = async {
+            let errors = async {
+                if let Some(error) = &self.error {
+                    copy(error, ExecOutput::Err, &outputs, &self.process, kept, LAST_OUTPUT_OF_CHECK).await;
+                }
+            };
+            zip(copy(&self.output, ExecOutput::Out, &outputs, &self.process, kept, LAST_OUTPUT_OF_CHECK), errors).await;
+            outputs.close();
+            let _ = self.process.readable().await;
+        };
+        let keep = async {
+            while let Ok(ExecOutput::Out(piece) | ExecOutput::Err(piece)) = written.recv().await {
+                last.extend(piece);
+                last.drain(..last.len().saturating_sub(kept));
+            }
+        };
+        let ended = async {
+            zip(program, keep).await;
+            (true, true)
+        };
+        let late = async {
+            async_io::Timer::after(patience).await;
+            (false, true)
+        };
+        let told_to_end = async {
+            let _ = over.recv().await;
+            (false, false)
+        };
+        let (ended, counts) = ended.or(late).or(told_to_end).await;
+        if !ended {
+            let _ = self.process.get_ref().signal(SIGKILL);
+        }
+        let exit = self.finish(None).await;
+        counts.then_some((ended.then_some(exit), last))
+    }
+}
+
+/// Returns when the other side has closed the connection. This check is needed because `relay` stops reading from the connection whenever
+/// the program is not reading its input. `relay` would then not notice that the connection has closed.
+async fn hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
+    while !syscall::is_hung_up(stream)? {
+        async_io::Timer::after(HANG_UP_LOOK).await;
+    }
+    Ok(())
+}
+
+/// Forwards the program's output until it is closed. The program's descendants may keep it open, so after the program's end this function
+/// waits at most `patience` in total for more. The time that a slow reader takes does not count.
+async fn copy(
+    mut from: &Async<File>,
+    message: fn(Vec<u8>) -> ExecOutput,
+    to: &Sender<ExecOutput>,
+    process: &Async<ProcessHandle>,
+    piece: usize,
+    mut patience: Duration,
+) {
+    let mut piece = vec![0; piece];
+    // How much more to forward. `None` until the program's end is seen, which is always before a read: so the count begins when all that is
+    // left of the program's own output is in the pipe. A program may have enlarged its pipe.
+    let mut left: Option<usize> = None;
+    loop {
+        if left.is_none() && process.get_ref().wait(Duration::ZERO).unwrap_or(false) {
+            left = Some(rustix::pipe::fcntl_getpipe_size(from).unwrap_or(0) + LATE_BYTES_MAX);
+        }
+        let begun = Instant::now();
+        // A terminal reports an error when its last process has closed it.
+        let read = async { from.read(&mut piece).await.unwrap_or(0) };
+        let over = async {
+            let _ = process.readable().await;
+            async_io::Timer::after(patience).await;
+            0
+        };
+        let bytes = read.or(over).await;
+        if left.is_some() {
+            patience = patience.saturating_sub(begun.elapsed());
+        }
+        if bytes == 0 || to.send(message(piece[..bytes].to_vec())).await.is_err() {
+            return;
+        }
+        left = left.map(|left| left.saturating_sub(bytes));
+        if left == Some(0) {
+            let note = b"disco: the program has ended; further output of its background processes is not shown\n";
+            let _ = to.send(ExecOutput::Err(note.to_vec())).await;
+            return;
+        }
+    }
+}

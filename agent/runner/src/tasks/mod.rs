@@ -1,0 +1,11 @@
+//! The processes of tasks: how they start, are watched and measured, and end.
+
+pub(super) mod background;
+pub(super) mod exec;
+pub mod kill;
+pub(super) mod open_ports;
+pub(super) mod orphans;
+pub(super) mod pending;
+pub(super) mod start;
+pub(super) mod usage;
+pub(super) mod watch;

@@ -1,0 +1,73 @@
+//! Tasks that have a process and a record, but whose program is not running yet.
+//!
+//! A program may connect to another service as soon as it starts. So the runner delays the program until the task's links (its local ports
+//! that lead to other services) are open. It also delays a program until the program can bind its ports.
+
+use crate::{
+    container,
+    record::TaskFile,
+    setup::{
+        context::Means,
+        link_wait::{give_up, until_free, until_open},
+    },
+};
+use async_channel::Receiver;
+use disco_model::services::service::ServiceSpec;
+use disco_os::{
+    helpers,
+    syscall::{ExecFailure, HeldChild, Step},
+};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
+
+/// Each variant also has the ports that the program must wait for (see `ports::closing`).
+pub(crate) enum Building {
+    Container(container::Building, Vec<SocketAddr>),
+    Program(HeldProgram, Vec<SocketAddr>),
+}
+
+impl Building {
+    /// Waits until the program runs. `opened`: gets a message when the task's links are open.
+    ///
+    /// # Errors
+    /// A message for the user that says why the program does not run. After an error, only the task's record remains.
+    pub(crate) async fn finish(self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), String> {
+        let (Building::Container(_, closing) | Building::Program(_, closing)) = &self;
+        until_free(closing, &must_stop).await;
+        match self {
+            Building::Container(building, _) => building.finish(opened, must_stop).await,
+            Building::Program(program, _) => {
+                until_open(&program.task, opened).await;
+                let release = move || {
+                    let HeldProgram { child, path, mut task, means } = program;
+                    let released = child.release().map_err(|failure| words(&failure, &task.order.spec, &path));
+                    released.inspect_err(|why| give_up(&means, &mut task, why))
+                };
+                helpers::unblock(release).await
+            }
+        }
+    }
+}
+
+/// A program whose process is held back until the task's links are open and its ports are free.
+pub(crate) struct HeldProgram {
+    pub child: HeldChild,
+    pub path: PathBuf,
+    pub task: TaskFile,
+    pub means: Means,
+}
+
+/// Builds a message for the user that says why the program could not be started.
+pub(crate) fn words(failure: &ExecFailure, spec: &ServiceSpec, path: &Path) -> String {
+    let why = &failure.source;
+    match failure.step {
+        Step::Session => format!("cannot start a session: {why}"),
+        Step::Descriptors => format!("cannot close descriptors: {why}"),
+        Step::Limits => format!("cannot set its limits: {why}"),
+        Step::Identity => format!("cannot become user `{}`: {why}", spec.user.as_deref().unwrap_or_default()),
+        Step::Cwd => format!("cannot enter {}: {why}", spec.cwd.as_deref().unwrap_or("/")),
+        Step::Exec => format!("cannot run {}: {why}", path.display()),
+    }
+}

@@ -1,0 +1,200 @@
+//! Starts a task's program. The steps are: choose ports, user and environment; make the pipe for the output; fork; write the record; run
+//! the program.
+//!
+//! The forked child waits until its pid, its start time and the current boot id are on the disk. So even after a crash, there is a record
+//! of every program that was started.
+
+use super::{
+    kill::end_last_run,
+    pending::{Building, HeldProgram, words},
+};
+use crate::{
+    container,
+    container::network::switch::SharedSwitch,
+    setup::{
+        context::{Means, Request, Stage, Started, link_variables, marks, unrecorded},
+        ports,
+        ports::Reserved,
+    },
+};
+use disco_model::{
+    network::link::link_address_on_node,
+    projects::{
+        secret,
+        secret::{SecretValue, TaskSecrets},
+    },
+    services::{migration::awaits_program, runner::NodeInfo, task::TaskOrder},
+};
+use disco_os::{own_address::own_address, reserve::Reserve, syscall, syscall::Program, user::User};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    ffi::CString,
+    fs,
+    net::SocketAddr,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+/// The command of a task that `disco run` creates. The task only sleeps. The user's program is started separately in the task's
+/// environment, as with `disco exec`.
+const WAITING: [&str; 2] = ["sleep", "2147483647"];
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Starts a task's program. Blocks the thread until the record is on the disk and exec has succeeded or failed. If the result contains a
+/// `Building`, the program is not running yet, and the caller starts it with `Building::finish`.
+///
+/// # Errors
+/// The program could not be started. The error is a message for the user. No process of the task is left running.
+pub(crate) fn start(
+    node: &NodeInfo,
+    means: &Means,
+    switch: &SharedSwitch,
+    request: Request,
+    taken: &BTreeSet<u16>,
+) -> Result<(Started, Option<Building>), String> {
+    let before = means.tasks.read(request.order.number).map_err(|error| format!("cannot read the record of its last run: {error}"))?;
+    if let Some(before) = &before {
+        end_last_run(before).map_err(|error| format!("its last run has not ended: {error}"))?;
+    }
+    if let Some(found) = &request.order.port_in_use {
+        return Err(ports::in_use(found.port.public, &found.holder));
+    }
+    Reserve::of(means.tasks.top()).make_way();
+    means.lease.check(&request.order.spec)?;
+    if request.order.spec.container.is_some() {
+        let (started, building) = container::start(node, means, switch, request, before, taken)?;
+        let binds_on_node = started.task.order.spec.container.as_ref().is_some_and(|container| container.host_network);
+        let closing = if binds_on_node { ports::closing(&started.task, own_address(&node.host)) } else { Vec::new() };
+        return Ok((started, Some(Building::Container(building, closing))));
+    }
+    let order = &request.order;
+    let spec = &order.spec;
+    let user = means.users.user_of(order)?;
+    let before = before.map(|task| task.ports).unwrap_or_default();
+    let address = own_address(&node.host);
+    let ports = ports::assign(&spec.ports, |_| address, &before, taken)?;
+    let environment = environment(node, order, &request.secrets, user.as_ref(), &ports);
+    let cwd = PathBuf::from(spec.cwd.as_deref().unwrap_or("/"));
+    let command = match awaits_program(&order.service) {
+        true => WAITING.map(str::to_owned).into(),
+        false => secret::command_of(spec, &request.secrets),
+    };
+    let path = resolve(&command, &environment, &cwd)?;
+    let program = program(&path, &command, &environment, &cwd, user.as_ref())?;
+    let mut stage = Stage::set(means, order, request.restarts, program.identity.as_ref())?;
+    let program = Program { nice: stage.nice(spec), ..program };
+    let started = stage.fork(&program).and_then(|child| {
+        let (task, process) = stage.describe(node, request, child.pid, ports)?;
+        means.tasks.write(&task).map_err(unrecorded)?;
+        let closing = ports::closing(&task, address);
+        for port in closing.iter().map(SocketAddr::port) {
+            stage.note(&format!(
+                "closed connections keep port {port} for about a minute, so the program starts later; SO_REUSEADDR avoids this"
+            ));
+        }
+        let held = if task.order.spec.links.is_some() || !closing.is_empty() {
+            Some(Building::Program(HeldProgram { child, path, task: task.clone(), means: means.clone() }, closing))
+        } else {
+            child.release().map_err(|failure| words(&failure, &task.order.spec, &path))?;
+            None
+        };
+        Ok((task, process, held))
+    });
+    match started {
+        Ok((task, process, held)) => Ok((Started { task, process, output: stage.output, reserved: Reserved::default() }, held)),
+        Err(why) => {
+            stage.strike(means);
+            Err(why)
+        }
+    }
+}
+
+/// Finds the program like `execvp`, but with the task's own PATH and folder.
+pub(crate) fn resolve(command: &[String], environment: &BTreeMap<String, String>, cwd: &Path) -> Result<PathBuf, String> {
+    let name = command.first().filter(|name| !name.is_empty()).ok_or("its command is empty")?;
+    if name.contains('/') {
+        return Ok(cwd.join(name));
+    }
+    let path = environment.get("PATH").map_or(PATH, String::as_str);
+    let runs = |file: &PathBuf| fs::metadata(file).is_ok_and(|about| about.is_file() && about.permissions().mode() & 0o111 != 0);
+    path.split(':')
+        .map(|folder| cwd.join(folder).join(name))
+        .find(runs)
+        .ok_or_else(|| format!("`{name}` is in none of the {} folders of this node's PATH", path.split(':').count()))
+}
+
+/// Builds a task's complete environment. The task inherits only PATH and LANG from the runner, plus HOME if the task has no user of its
+/// own.
+pub(crate) fn environment(
+    node: &NodeInfo,
+    order: &TaskOrder,
+    secrets: &TaskSecrets,
+    user: Option<&User>,
+    ports: &BTreeMap<u16, u16>,
+) -> BTreeMap<String, String> {
+    let mut variables = BTreeMap::new();
+    let mut set = |name: &str, value: String| variables.insert(name.to_owned(), value);
+    let inherited = |name: &str, otherwise: &str| env::var(name).unwrap_or_else(|_| otherwise.to_owned());
+    set("PATH", inherited("PATH", PATH));
+    set("LANG", inherited("LANG", "C.UTF-8"));
+    match user {
+        None => set("HOME", inherited("HOME", "/")),
+        Some(user) => {
+            set("USER", user.name.clone());
+            set("LOGNAME", user.name.clone());
+            set("HOME", user.home.clone())
+        }
+    };
+    for (name, value) in link_variables(order, |_, index| link_address_on_node(order.number, index).to_string()) {
+        set(&name, value);
+    }
+    for (name, value) in &order.spec.env {
+        set(name, value.clone());
+    }
+    for (name, secret) in order.spec.env_secrets.iter().flatten() {
+        // The secret is available, because the core starts a task only when all its secrets are. A variable can hold only text.
+        set(name, secrets.get(secret).and_then(SecretValue::as_text).unwrap_or_default().to_owned());
+    }
+    for (declared, port) in ports {
+        set(&format!("DISCO_PORT_{declared}"), port.to_string());
+    }
+    if let Some(port) = order.spec.ports.first().and_then(|first| ports.get(&first.port)) {
+        set("PORT", port.to_string());
+    }
+    variables.extend(marks(node, order).map(|(name, value)| (name.to_owned(), value)));
+    variables
+}
+
+/// Builds a `Program` that has no resource limits and no terminal.
+pub(crate) fn program(
+    path: &Path,
+    command: &[String],
+    environment: &BTreeMap<String, String>,
+    cwd: &Path,
+    user: Option<&User>,
+) -> Result<Program, String> {
+    Ok(Program {
+        path: c_string(path.to_string_lossy().into_owned())?,
+        arguments: c_strings(command.iter().cloned())?,
+        environment: environment.iter().map(variable).collect::<Result<_, _>>()?,
+        cwd: c_string(cwd.to_string_lossy().into_owned())?,
+        identity: user.and_then(|user| user.to_become(syscall::effective_uid())),
+        nice: 0,
+        terminal: false,
+        apart: None,
+    })
+}
+
+/// The error does not show the value, which may be a secret.
+fn variable((name, value): (&String, &String)) -> Result<CString, String> {
+    CString::new(format!("{name}={value}")).map_err(|_| format!("the variable {name:?} contains a NUL byte"))
+}
+
+fn c_strings(texts: impl Iterator<Item = String>) -> Result<Vec<CString>, String> {
+    texts.map(c_string).collect()
+}
+
+fn c_string(text: String) -> Result<CString, String> {
+    CString::new(text).map_err(|error| format!("{:?} contains a NUL byte", String::from_utf8_lossy(&error.into_vec())))
+}

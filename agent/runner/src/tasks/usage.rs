@@ -1,0 +1,48 @@
+//! How much memory and processor time the running tasks use. This is for `disco top`.
+//!
+//! Normally we read both values from the task's control group. If the task has no group, or the group does not report a value, we add up
+//! the values of the task's processes instead. This sum does not include the processor time of processes that have already ended.
+
+use super::kill;
+use crate::record::TaskFile;
+use disco_model::services::runner::{TaskUsage, Usage};
+use disco_os::syscall;
+use std::{fs, path::Path};
+
+pub(crate) fn of_tasks(tasks: Vec<TaskFile>) -> Usage {
+    Usage { tasks: tasks.iter().map(of_task).collect() }
+}
+
+fn of_task(task: &TaskFile) -> TaskUsage {
+    let group = task.cgroup.as_deref().map(Path::new);
+    let processes = || kill::living(task, false).unwrap_or_default();
+    let memory = group.and_then(memory_of).unwrap_or_else(|| processes().iter().map(|(pid, _)| resident(*pid)).sum());
+    let busy_us = group.and_then(time_of).unwrap_or_else(|| processes().iter().map(|(pid, _)| time(*pid)).sum());
+    TaskUsage { task: task.id(), memory, busy_us }
+}
+
+/// The group's memory without its inactive page cache, which the kernel reclaims first.
+fn memory_of(group: &Path) -> Option<u64> {
+    let current: u64 = fs::read_to_string(group.join("memory.current")).ok()?.trim().parse().ok()?;
+    Some(current.saturating_sub(field(&group.join("memory.stat"), "inactive_file")?))
+}
+
+fn time_of(group: &Path) -> Option<u64> {
+    field(&group.join("cpu.stat"), "usage_usec")
+}
+
+fn field(file: &Path, name: &str) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+}
+
+fn resident(pid: u32) -> u64 {
+    let text = fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
+    let pages = text.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
+    pages.unwrap_or(0) * rustix::param::page_size() as u64
+}
+
+fn time(pid: u32) -> u64 {
+    // A process that has just ended counts as 0.
+    syscall::processor_time(pid).map_or(0, |time| time.as_micros() as u64)
+}

@@ -1,0 +1,73 @@
+//! A script runs in a child process, and the parent process is called its host. This module defines the child's end of the socket to the
+//! host, and the events that wake the script.
+
+use std::{cell::Cell, io, os::unix::net::UnixStream, process};
+
+use serde_json::Value;
+
+use crate::{
+    frame,
+    frame::{ToChild, ToHost},
+};
+use disco_os::process::end_session;
+
+/// An event that lets the script continue.
+pub(super) enum Event {
+    Frame(ToChild),
+    Fetched { id: u64, result: Result<Value, String> },
+    Ran { id: u64, result: Result<Value, String> },
+}
+
+/// The stack size of all threads except the main thread. It is enough for a TLS connection, but small compared with the process's memory
+/// limit.
+pub(crate) const THREAD_STACK_BYTES: usize = 512 * 1024;
+
+/// The socket to the host, and whether the host currently believes that the script is running.
+pub(super) struct Line {
+    socket: UnixStream,
+    busy: Cell<bool>,
+}
+
+impl Line {
+    pub(super) fn new(socket: UnixStream) -> Line {
+        Line { socket, busy: Cell::new(true) }
+    }
+
+    /// Sends a frame that is known to be within the size limit. If the host is gone, ends this process, because nothing is left to do.
+    pub(super) fn send(&self, frame: &ToHost) {
+        if self.try_send(frame).is_err() {
+            end_all();
+        }
+    }
+
+    /// # Errors
+    /// The frame is too large.
+    pub(super) fn try_send(&self, frame: &ToHost) -> io::Result<()> {
+        let bytes = frame::encode(frame, disco_model::base::limits::SCRIPT_FRAME_BYTES_MAX)?;
+        if io::Write::write_all(&mut &self.socket, &bytes).is_err() {
+            end_all();
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.busy.get()
+    }
+
+    /// Like `set_busy`, but sends no frame, because the host already knows the new state.
+    pub(crate) fn note_busy(&self, busy: bool) {
+        self.busy.set(busy);
+    }
+
+    pub(crate) fn set_busy(&self, busy: bool) {
+        if self.busy.replace(busy) != busy {
+            self.send(if busy { &ToHost::Busy } else { &ToHost::Waiting });
+        }
+    }
+}
+
+/// Ends this process and the programs that it started.
+pub(super) fn end_all() -> ! {
+    end_session(process::id());
+    process::exit(0)
+}

@@ -1,0 +1,248 @@
+//! Reads the fields of a container that describe its network: whose it is, who else is in it, and how names are resolved.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use serde_json::Value;
+
+use crate::spec::{
+    fields::{Fields, boolean, cut, integer, shown, text, texts},
+    network::links::is_in_project,
+};
+use disco_model::{
+    base::limits::{LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX},
+    network::{
+        link::is_link_name,
+        network_options::{NetworkMode, NetworkOptions},
+    },
+    services::{
+        container::ContainerSpec,
+        service::{ServiceSpec, is_name},
+    },
+};
+
+/// The longest name in DNS (RFC 1035, 2.3.4).
+const DOMAIN_BYTES_MAX: usize = 253;
+/// The kernel's limit for setdomainname(2).
+const OWN_DOMAIN_BYTES_MAX: usize = 64;
+/// For each of `dns`, `dns_search` and `dns_options`.
+const RESOLVER_ENTRIES_MAX: usize = 32;
+/// Every IPv4 host must take packets of this size (RFC 791).
+const MTU_MIN: u16 = 576;
+
+/// Call this after `ports` and `links` have been read.
+pub(in crate::spec) fn read(
+    name: &str,
+    fields: &Fields,
+    spec: &mut ServiceSpec,
+    container: &mut ContainerSpec,
+) -> Result<NetworkOptions, String> {
+    let declared = fields.read("network", text)?.unwrap_or_else(|| "own".into());
+    container.host_network = declared == "host";
+    let list = |field, item| fields.read(field, |at, value| entries(at, value, item)).map(Option::unwrap_or_default);
+    let options = NetworkOptions {
+        mode: mode(name, &declared)?,
+        dns: list("dns", if container.host_network { address } else { name_server })?,
+        dns_search: list("dns_search", |at, name| if name == "." { Ok(name) } else { domain(at, name, DOMAIN_BYTES_MAX) })?,
+        dns_options: list("dns_options", resolver_option)?,
+        domain: fields.read("domainname", |at, value| domain(at, text(at, value)?, OWN_DOMAIN_BYTES_MAX))?,
+        mtu: fields.read("mtu", |at, value| integer(at, value, MTU_MIN, u16::MAX))?,
+        internal: fields.read("internal", boolean)?.unwrap_or(false),
+    };
+    spec.networks = fields.read("networks", |at, value| networks(at, value, name))?.filter(|networks| !networks.is_empty());
+    check(spec, &options, container.host_network)?;
+    Ok(options)
+}
+
+/// Checks that each service whose network another one shares has one to share.
+pub(crate) fn check_owners(services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+    for (name, spec) in services {
+        let Some(NetworkMode::Service(owner)) = spec.container.as_deref().and_then(ContainerSpec::network_mode) else { continue };
+        let why = match services.get(owner).map(|owner| owner.container.as_deref().filter(|container| !container.host_network)) {
+            None => "is not declared".to_owned(),
+            Some(None) => "has no network of its own: use \"host\"".to_owned(),
+            Some(Some(container)) => match container.network_mode() {
+                Some(NetworkMode::Service(other)) => format!("shares that of `{other}`: name the service that has the network"),
+                _ => continue,
+            },
+        };
+        return Err(format!("service `{name}`: `network` names `{owner}`, which {why}"));
+    }
+    Ok(())
+}
+
+fn mode(name: &str, declared: &str) -> Result<Option<NetworkMode>, String> {
+    match (declared, declared.strip_prefix("service:")) {
+        ("own" | "host", _) => Ok(None),
+        ("none", _) => Ok(Some(NetworkMode::Off)),
+        (_, Some(owner)) if owner == name => Err("`network` names this service itself: leave it out".into()),
+        (_, Some(owner)) if is_name(owner) => Ok(Some(NetworkMode::Service(owner.into()))),
+        _ => Err(format!("`network` must be one of \"own\", \"host\", \"none\", \"service:NAME\", not \"{}\"", cut(declared))),
+    }
+}
+
+/// Refuses the fields that would have no effect without a network of the container's own.
+fn check(spec: &ServiceSpec, options: &NetworkOptions, is_on_host: bool) -> Result<(), String> {
+    let only_own = [("networks", spec.networks.is_some()), ("mtu", options.mtu.is_some()), ("internal", options.internal)];
+    let also_host = [
+        ("links", spec.links.is_some()),
+        ("ports", !spec.ports.is_empty()),
+        ("dns", !options.dns.is_empty()),
+        ("dns_search", !options.dns_search.is_empty()),
+        ("dns_options", !options.dns_options.is_empty()),
+    ];
+    let mut fields = only_own.into_iter().chain(also_host.into_iter().filter(|_| !is_on_host));
+    let Some((field, _)) = fields.find(|(_, is_set)| *is_set) else { return Ok(()) };
+    Err(match &options.mode {
+        Some(NetworkMode::Service(owner)) => format!("the network is that of `{owner}`, so give `{field}` to that service"),
+        Some(NetworkMode::Off) => format!("`network` is \"none\", so leave out `{field}`"),
+        None if is_on_host && spec.networks.is_some() => "`network` is \"host\", so use `links` in place of `networks`".into(),
+        None if is_on_host => format!("`network` is \"host\", so leave out `{field}`"),
+        None => return Ok(()),
+    })
+}
+
+/// Reads `["back"]`, or `{ back: ["db", "sql"] }` with the service's host names there. Without any, it has its own name.
+fn networks(at: &str, value: &Value, service: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
+    let entry = |(network, names): (&String, &Value)| Ok((network.clone(), texts(&format!("{at}.{}", cut(network)), names)?));
+    let mut networks: BTreeMap<String, Vec<String>> = match value {
+        Value::Array(_) => texts(at, value)?.into_iter().map(|network| (network, Vec::new())).collect(),
+        Value::Object(entries) => entries.iter().map(entry).collect::<Result<_, String>>()?,
+        _ => return Err(format!("`{at}` must be like [\"back\"] or {{ back: [\"db\"] }}, not {}", shown(value))),
+    };
+    if networks.len() > LINKS_PER_SERVICE_MAX {
+        return Err(format!("`{at}` has {} networks, but at most {LINKS_PER_SERVICE_MAX} are allowed", networks.len()));
+    }
+    for (network, names) in &mut networks {
+        if !is_in_project(network, is_link_name) {
+            return Err(format!(
+                "`{at}` has `{}`: a network's name has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`",
+                cut(network)
+            ));
+        }
+        if names.is_empty() {
+            names.push(service.into());
+        }
+        if names.len() > LINKS_PER_SERVICE_MAX {
+            return Err(format!("`{at}.{network}` has {} names, but at most {LINKS_PER_SERVICE_MAX} are allowed", names.len()));
+        }
+        if let Some(name) = names.iter().find(|name| !is_link_name(name)) {
+            let rule = format!("a host name has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`, and is not `localhost`");
+            return Err(format!("`{at}.{network}` has the name `{}`: {rule}", cut(name)));
+        }
+    }
+    Ok(networks)
+}
+
+fn entries(at: &str, value: &Value, item: fn(&str, String) -> Result<String, String>) -> Result<Vec<String>, String> {
+    let all = texts(at, value)?;
+    if all.len() > RESOLVER_ENTRIES_MAX {
+        return Err(format!("`{at}` has {} entries, but at most {RESOLVER_ENTRIES_MAX} are allowed", all.len()));
+    }
+    all.into_iter().enumerate().map(|(i, text)| item(&format!("{at}[{i}]"), text)).collect()
+}
+
+/// The address of one machine, in its usual spelling.
+pub(in crate::spec) fn address(at: &str, text: String) -> Result<String, String> {
+    match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
+        Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() => Ok(ip.to_string()),
+        _ => Err(format!("`{at}` must be the IP address of one machine, like \"10.0.0.9\", not {}", shown(&text.into()))),
+    }
+}
+
+fn name_server(at: &str, text: String) -> Result<String, String> {
+    let server = address(at, text)?;
+    if server.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
+        return Err(format!("`{at}` cannot be {server}, because the node asks for the container: name an address of the server's machine"));
+    }
+    Ok(server)
+}
+
+fn domain(at: &str, name: String, bytes_max: usize) -> Result<String, String> {
+    if name.len() <= bytes_max && name.strip_suffix('.').unwrap_or(&name).split('.').all(|label| is_word(label, "-_")) {
+        return Ok(name);
+    }
+    Err(format!("`{at}` must be a domain like \"example.org\" of at most {bytes_max} bytes, not {}", shown(&name.into())))
+}
+
+fn resolver_option(at: &str, option: String) -> Result<String, String> {
+    if is_word(&option, "-_:") {
+        return Ok(option);
+    }
+    Err(format!("`{at}` must be one option of resolv.conf, like \"ndots:2\", not {}", shown(&option.into())))
+}
+
+fn is_word(text: &str, signs: &str) -> bool {
+    (1..=DOMAIN_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_owners;
+    use crate::spec::{container::options::tests::options, parse};
+    use serde_json::json;
+
+    #[test]
+    fn the_network_is_read() {
+        for (spec, expected) in [
+            (json!({ "networks": ["back", "shop/front"] }), "networks.back=web; networks.shop/front=web"),
+            (json!({ "networks": { "a": ["www", "a.org"], "b": [] } }), "networks.a=www a.org; networks.b=web"),
+            (json!({ "network": "none" }), "network=none"),
+            (json!({ "network": "service:vpn" }), "network=service:vpn"),
+            (json!({ "network": "host", "dns": ["127.0.0.1"] }), "network=host; dns=127.0.0.1"),
+            (
+                json!({ "dns": ["2001:DB8:0::1"], "dns_search": ["."], "dns_options": ["ndots:2"] }),
+                "dns=2001:db8::1; dns_search=.; dns_options=ndots:2",
+            ),
+            (json!({ "domainname": "a.org", "mtu": 1400, "internal": true }), "domainname=a.org; mtu=1400; internal=true"),
+            (json!({ "ports": [{ "port": 80, "public": 81, "at": "127.0.0.1" }] }), "ports=80=127.0.0.1:81"),
+        ] {
+            assert_eq!(options(spec).as_deref(), Ok(expected));
+        }
+        let defaults = json!({ "image": "box", "network": "own", "networks": [], "dns": [], "internal": false });
+        assert_eq!(parse("web", &defaults), parse("web", &json!({ "image": "box" })));
+    }
+
+    #[test]
+    fn wrong_values_and_contradictions_are_named() {
+        let at = |port, at| json!({ "port": port, "public": 81, "at": at });
+        for (spec, expected) in [
+            (json!({ "networks": "back" }), "`networks` must be like"),
+            (json!({ "networks": ["a/b/c"] }), "a network's name has"),
+            (json!({ "networks": { "a": ["b c"] } }), "`networks.a` has the name `b c`"),
+            (json!({ "networks": ["a"], "network": "host" }), "use `links`"),
+            (json!({ "internal": true, "network": "host" }), "leave out `internal`"),
+            (json!({ "links": ["db"], "network": "none" }), "leave out `links`"),
+            (json!({ "ports": [80], "network": "service:vpn" }), "give `ports` to that service"),
+            (json!({ "network": "service:web" }), "this service itself"),
+            (json!({ "network": "service:blog/vpn" }), "`network` must be one of"),
+            (json!({ "dns": ["a.org"] }), "`dns[0]` must be the IP address"),
+            (json!({ "dns": ["::ffff:127.0.0.1"] }), "`dns[0]` cannot be 127.0.0.1"),
+            (json!({ "dns_search": ["a\nnameserver b"] }), "`dns_search[0]` must be a domain"),
+            (json!({ "dns_options": ["a b"] }), "`dns_options[0]` must be one option"),
+            (json!({ "domainname": "a..b" }), "`domainname` must be a domain"),
+            (json!({ "mtu": 100 }), "from 576 to 65535"),
+            (json!({ "ports": [{ "port": 80, "at": "127.0.0.1" }] }), "`ports[0].at` needs `public`"),
+            (json!({ "ports": [at(80, "127.0.0.1")], "network": "host" }), "let the program listen"),
+            (json!({ "ports": [at(80, "127.0.0.1"), at(90, "10.0.0.9")] }), "leads public port 81 to both 80 and 90"),
+            (json!({ "ports": [at(80, "127.0.0.1"), { "port": 80, "public": 81 }] }), "at one address and at all"),
+        ] {
+            let why = options(spec).expect_err(expected);
+            assert!(why.contains(expected), "{why}");
+        }
+    }
+
+    #[test]
+    fn a_shared_network_has_an_owner() {
+        let check = |owner: &str, network: &str| {
+            let service = |(name, network): (&str, &str)| {
+                (name.to_owned(), parse(name, &json!({ "image": "box", "network": network })).expect("it is valid alone"))
+            };
+            check_owners(&[("app", "service:vpn"), (owner, network)].map(service).into())
+        };
+        assert_eq!(check("vpn", "own"), Ok(()));
+        for (owner, network, expected) in [("db", "own", "not declared"), ("vpn", "host", "use \"host\""), ("vpn", "service:app", "shares")]
+        {
+            assert!(check(owner, network).expect_err(expected).contains(expected));
+        }
+    }
+}

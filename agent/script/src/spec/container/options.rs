@@ -1,0 +1,183 @@
+//! Reads the fields of a container that describe its program's surroundings: kernel settings, limits, a terminal, rights, given files.
+
+use serde_json::Value;
+
+use crate::spec::{
+    fields::{Fields, boolean, cut, inside, integer, one_of, shown, texts},
+    secrets::content,
+};
+use disco_model::{
+    projects::key_socket::KeyAccess,
+    services::{
+        container::ContainerSpec,
+        container_options::{FileRights, Hook, LIMITS, Limit, OPEN_FILES_MAX, Surroundings, Tmpfs, check_sysctl},
+    },
+};
+
+/// `around`: what other fields have set.
+pub(in crate::spec) fn read(fields: &Fields, around: Surroundings, container: &mut ContainerSpec) -> Result<(), String> {
+    let flag = |name| Ok::<_, String>(fields.read(name, boolean)?.unwrap_or(false));
+    let keys = fields.read("keys", |at, value| one_of(at, value, &["read", "write"]))?;
+    let mut around = Surroundings {
+        compose: flag("compose")?,
+        tty: flag("tty")?,
+        keys: keys.map(|word| if word == "read" { KeyAccess::Read } else { KeyAccess::Write }),
+        stdin_open: flag("stdin_open")?,
+        no_new_privileges: flag("no_new_privileges")?,
+        unconfined: fields.read("seccomp", boolean)? == Some(false),
+        groups: fields.read("groups", words)?.unwrap_or_default(),
+        post_start: fields.read("post_start", hooks)?.filter(|hooks| !hooks.is_empty()),
+        docker_api: flag("docker_api")?.then_some(true),
+        hairpin: flag("hairpin")?.then_some(true),
+        ..around
+    };
+    for (name, value) in entries(fields, "sysctls")? {
+        let at = format!("sysctls.{}", cut(name));
+        check_sysctl(name, container.host_network).map_err(|why| format!("`{at}` cannot be set: {why}"))?;
+        around.sysctls.insert(name.clone(), word(&at, value)?);
+    }
+    if let Some(limits) = fields.inner("limits", &LIMITS, &[])? {
+        for name in LIMITS {
+            match limits.get(name) {
+                // Every release knows this form.
+                Some(Value::Number(_)) if name == "nofile" => {
+                    container.files_max = limits.read(name, |at, value| integer(at, value, 1, OPEN_FILES_MAX))?;
+                }
+                _ => around.limits.extend(limits.read(name, limit)?.map(|limit| (name.to_owned(), limit))),
+            }
+        }
+    }
+    for entry in fields.read("tmpfs", texts)?.unwrap_or_default() {
+        let (path, options) = entry.split_once(':').unwrap_or((&entry, ""));
+        let path = inside("tmpfs", path)?;
+        Tmpfs::parse(options).map_err(|why| format!("`tmpfs` at {}: {}", cut(&path), why))?;
+        around.tmpfs.extend((!options.is_empty()).then(|| (path.clone(), options.to_owned())));
+        container.tmpfs.push(path);
+    }
+    for (path, value) in entries(fields, "files")? {
+        let (at, path) = (format!("files.{}", cut(path)), inside("files", path)?);
+        let value = match value.get("content") {
+            Some(content) => {
+                around.files.insert(path.clone(), rights(&at, value)?);
+                content
+            }
+            None => value,
+        };
+        container.files.insert(path, content(&at, value)?);
+    }
+    container.surroundings = (around != Surroundings::default()).then(|| around.into());
+    Ok(())
+}
+
+fn hooks(at: &str, value: &Value) -> Result<Vec<Hook>, String> {
+    let form = || format!("`{at}` must be a list like [{{ command: [\"chown\", \"app\", \"/data\"], user: \"root\" }}]");
+    let hook = |(index, item): (usize, &Value)| {
+        let fields = Fields::of(item, &format!("{at}[{index}]."), &["command", "user"], &[])?;
+        let command = fields.read("command", texts)?.filter(|command| !command.is_empty()).ok_or_else(form)?;
+        Ok(Hook { command, user: fields.read("user", word)? })
+    };
+    value.as_array().ok_or_else(form)?.iter().enumerate().map(hook).collect()
+}
+
+fn entries<'a>(fields: &Fields<'a>, name: &str) -> Result<Vec<(&'a String, &'a Value)>, String> {
+    match fields.get(name) {
+        None => Ok(Vec::new()),
+        Some(Value::Object(entries)) => Ok(entries.iter().collect()),
+        Some(other) => Err(format!("`{name}` must be an object of strings, not {}", shown(other))),
+    }
+}
+
+fn word(at: &str, value: &Value) -> Result<String, String> {
+    match value {
+        Value::Number(number) => Ok(number.to_string()),
+        Value::String(text) if !text.is_empty() && !text.contains('\0') => Ok(text.clone()),
+        _ => Err(format!("`{at}` must be a string or a number, not {}", shown(value))),
+    }
+}
+
+fn words(at: &str, value: &Value) -> Result<Vec<String>, String> {
+    let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of names or numbers, not {}", shown(value))) };
+    items.iter().enumerate().map(|(i, item)| word(&format!("{at}[{i}]"), item)).collect()
+}
+
+/// A number, `"unlimited"`, or `{ soft, hard }` with one of these each.
+fn limit(at: &str, value: &Value) -> Result<Limit, String> {
+    let one = |at: &str, value: &Value| match value.as_str() {
+        Some("unlimited") => Ok(None),
+        _ => integer(at, value, 0, u64::MAX)
+            .map(Some)
+            .map_err(|_| format!("`{at}` must be a whole number or \"unlimited\", not {}", shown(value))),
+    };
+    if !value.is_object() {
+        return one(at, value).map(|both| Limit { soft: both, hard: both });
+    }
+    let both = Fields::of(value, &format!("{at}."), &["soft", "hard"], &[])?;
+    match (both.read("soft", one)?, both.read("hard", one)?) {
+        (Some(soft), Some(hard)) if soft.unwrap_or(u64::MAX) <= hard.unwrap_or(u64::MAX) => Ok(Limit { soft, hard }),
+        _ => Err(format!("`{at}` needs `soft` and `hard`, and `soft` is at most `hard`")),
+    }
+}
+
+fn rights(at: &str, value: &Value) -> Result<FileRights, String> {
+    let fields = Fields::of(value, &format!("{at}."), &["content", "uid", "gid", "mode", "adapt"], &[])?;
+    let (id, usual) = (|at: &str, value: &Value| integer(at, value, 0, u32::MAX - 1), FileRights::default());
+    let mode = |at: &str, value: &Value| {
+        let mode = value.as_str().and_then(|text| u32::from_str_radix(text, 8).ok()).filter(|mode| *mode <= 0o777);
+        mode.ok_or_else(|| format!("`{at}` must be a string of octal digits like \"600\", not {}", shown(value)))
+    };
+    Ok(FileRights {
+        uid: fields.read("uid", id)?.unwrap_or(usual.uid),
+        gid: fields.read("gid", id)?.unwrap_or(usual.gid),
+        mode: fields.read("mode", mode)?.unwrap_or(usual.mode),
+        adapt: fields.read("adapt", boolean)?.unwrap_or(usual.adapt),
+    })
+}
+
+#[cfg(test)]
+pub(in crate::spec) mod tests {
+    use crate::spec::parse;
+    use serde_json::{Value, json};
+
+    pub(in crate::spec) fn options(mut more: Value) -> Result<String, String> {
+        more["image"] = json!("box");
+        let usual = parse("web", &json!({ "image": "box" }))?.options();
+        let changed = parse("web", &more)?.options().into_iter().filter(|option| !usual.contains(option));
+        Ok(changed.map(|(name, value)| format!("{name}={}", value.join(" "))).collect::<Vec<_>>().join("; "))
+    }
+
+    #[test]
+    fn surroundings_are_read() {
+        for (spec, expected) in [
+            (json!({ "tty": true, "groups": ["video", 993], "seccomp": false }), "tty=true; groups=video 993; seccomp=false"),
+            (json!({ "sysctls": { "net.core.somaxconn": 1024 } }), "sysctls.net.core.somaxconn=1024"),
+            (
+                json!({ "limits": { "memlock": "unlimited", "nofile": { "soft": 1, "hard": 2 } } }),
+                "limits.memlock=unlimited; limits.nofile=1:2",
+            ),
+            (json!({ "tmpfs": ["/run/:exec,size=1m", "/tmp"] }), "tmpfs=/run:exec,size=1m /tmp"),
+            (json!({ "files": { "/key": { "content": "k", "uid": 7, "mode": "400" } } }), "files./key.rights=7:0 400; files./key=k"),
+            (json!({ "compose": true }), "update.order=stop-first; compose=true"),
+            (json!({ "compose": true, "replicas": 2 }), "compose=true"),
+        ] {
+            assert_eq!(options(spec).as_deref(), Ok(expected));
+        }
+        let limited =
+            |compose| parse("web", &json!({ "image": "box", "memory": 9, "compose": compose })).map(|spec| spec.reserved().memory);
+        assert_eq!((limited(false), limited(true)), (Ok(Some(9)), Ok(None)));
+    }
+
+    #[test]
+    fn wrong_surroundings_are_named() {
+        for (spec, expected) in [
+            (json!({ "sysctls": { "vm.max_map_count": 1 } }), "so set it on the node"),
+            (json!({ "sysctls": { "net.core.somaxconn": 1 }, "network": "host" }), "uses the node's network"),
+            (json!({ "limits": { "core": { "soft": "unlimited", "hard": 2 } } }), "`soft` is at most `hard`"),
+            (json!({ "limits": { "core": -1 } }), "`limits.core` must be a whole number or \"unlimited\""),
+            (json!({ "tmpfs": ["/run:big"] }), "`big` is not an option"),
+            (json!({ "files": { "/key": { "content": "k", "mode": 600 } } }), "octal digits"),
+        ] {
+            let why = options(spec).expect_err(expected);
+            assert!(why.contains(expected), "{why}");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Load shedding: a node that comes near its memory limit accepts less work, so that the kernel does not kill it.
+//!
+//! The node checks its memory use when new work arrives. It needs no timer for this, because the memory use of an idle node does not grow.
+
+use super::script::Script;
+use crate::drivers::memory_limit::Caps;
+use disco_core::logic::load_shedding::{MemoryPressure, next_pressure};
+use proto::{CheckFreeMemory, FreeMemory};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// The minimum time between two checks. A check is not free: it takes about 50 microseconds for each cgroup whose files it reads.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+struct Seen {
+    pressure: MemoryPressure,
+    at: Option<Instant>,
+}
+
+/// Returns the function that the server calls before it accepts new work. If no memory limit is set, the function always reports enough
+/// memory. Each check reads the limit again, because the limit can change.
+pub(super) fn room(script: Script) -> CheckFreeMemory {
+    let Some(caps) = Caps::find() else { return CheckFreeMemory::default() };
+    let seen = Mutex::new(Seen { pressure: MemoryPressure::Low, at: None });
+    CheckFreeMemory(Arc::new(move || {
+        let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
+        if seen.at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
+            check(&mut seen, &caps, &script);
+        }
+        match seen.pressure {
+            MemoryPressure::Low => FreeMemory::Enough,
+            MemoryPressure::High => FreeMemory::Short,
+            MemoryPressure::Critical => FreeMemory::None,
+        }
+    }))
+}
+
+fn check(seen: &mut Seen, caps: &Caps, script: &Script) {
+    seen.at = Some(Instant::now());
+    let Some((used, max)) = caps.nearest() else {
+        seen.pressure = MemoryPressure::Low;
+        return;
+    };
+    let pressure = next_pressure(seen.pressure, used, max);
+    if pressure > MemoryPressure::Low {
+        script.shed();
+    }
+    if pressure != seen.pressure {
+        log::warn!("{used} of {max} bytes of memory are in use: this node {}", description(pressure));
+        seen.pressure = pressure;
+    }
+}
+
+fn description(pressure: MemoryPressure) -> &'static str {
+    match pressure {
+        MemoryPressure::Low => "accepts all work again",
+        MemoryPressure::High => "accepts few new connections, and runs no script",
+        MemoryPressure::Critical => "accepts only requests from other nodes",
+    }
+}

@@ -1,0 +1,252 @@
+//! The main loop: it passes inputs to the replica, and passes the replica's effects to the drivers that carry them out.
+//!
+//! The loop never waits for an effect. An effect that takes time reports its result later, as an input.
+
+use super::{
+    clock::Clock, dns::evaluate, keys::Keys, process::service_manager::ServiceManager, provider_calls::Provider, saved_state::SavedState,
+    script::Script,
+};
+use crate::drivers::{
+    acme,
+    api::{Api, KeySockets, activity::Work, backup, copies, disk_use, pruning, tasks::load, volumes},
+    dns,
+    drains::Drains,
+    inbox::{Inbox, ReplicaHandle},
+    notify,
+    peers::Peers,
+    runtime::Runtime,
+    store::StoreHandle,
+};
+use disco_core::logic::replica::Replica;
+use disco_model::{
+    io::{Effect, Input, Level},
+    services::task::TaskCall,
+    volumes::copies::Access,
+};
+use disco_net::{
+    ingress::Ingress,
+    links::{Links, SleepTalk},
+};
+use disco_os::helpers;
+use disco_runner::lease;
+use std::{sync::Arc, time::Instant};
+
+/// The maximum number of inputs that are handled before their effects are carried out. A whole batch needs only one transaction in the
+/// store.
+const BATCH: usize = 64;
+
+/// Why the loop ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Ended {
+    pub failed: bool,
+    pub why: String,
+}
+
+/// The replica, and everything that its effects need.
+pub(crate) struct Pump {
+    pub replica: Replica,
+    pub clock: Clock,
+    pub inbox: Inbox,
+    pub handle: ReplicaHandle,
+    pub peers: Peers,
+    /// `None`: it is damaged, so the node takes no seat.
+    pub store: Option<StoreHandle>,
+    /// Whether the tasks go on when the daemon is asked to stop.
+    pub keeps_tasks: bool,
+    /// See `Effect::LeaveRepositories`.
+    pub bucket_copies: Vec<smol::Task<()>>,
+    pub pruning: Option<smol::Task<()>>,
+    pub provider: Option<Provider>,
+    pub runtime: Runtime,
+    pub links: Links,
+    pub sleep: Option<SleepTalk>,
+    pub ingress: Ingress,
+    pub drains: Drains,
+    pub script: Script,
+    pub api: Arc<Api>,
+    /// Gets each input before the replica does, and writes to the data dir whatever must survive a restart.
+    pub saved: SavedState,
+    pub keys: Keys,
+    pub key_sockets: KeySockets,
+    /// The main loop sends the watchdog messages itself, so that the service manager notices if the loop hangs.
+    pub service_manager: Option<ServiceManager>,
+}
+
+impl Pump {
+    /// Runs until the replica emits `Stop`, or until an essential part of the node fails.
+    pub(super) async fn run(mut self) -> Ended {
+        if let Some(service_manager) = &self.service_manager {
+            service_manager.ready();
+        }
+        let mut alarm = async_io::Timer::never();
+        let mut set_for: Option<Instant> = None;
+        loop {
+            while let Some(effect) = self.replica.poll_effect() {
+                if let Some(ended) = self.carry_out(effect) {
+                    return ended;
+                }
+            }
+            // Each message postpones the deadline, but setting the timer is expensive, because it wakes the reactor's thread. We therefore
+            // set the timer only if the new deadline is earlier than the old one. As a result, the timer sometimes fires too early, which
+            // does no harm.
+            let beat = self.service_manager.as_ref().and_then(ServiceManager::deadline).unwrap_or(u64::MAX);
+            let deadline = self.clock.instant(self.replica.poll_deadline().min(beat));
+            if set_for.is_none_or(|early| deadline < early) {
+                alarm.set_at(deadline);
+                set_for = Some(deadline);
+            }
+            let tick = async {
+                (&mut alarm).await;
+                Some(Input::Tick)
+            };
+            // Poll the timer first. Otherwise the replica would get no `Tick` during a flood of inputs.
+            let Some(first) = futures_lite::future::or(tick, self.inbox.next()).await else {
+                return Ended { failed: true, why: "all drivers have stopped".into() };
+            };
+            if matches!(first, Input::Tick) {
+                set_for = None;
+            }
+            self.take_in(first);
+            for _ in 1..BATCH {
+                let Some(next) = self.inbox.try_next() else { break };
+                self.take_in(next);
+            }
+            if let Some(service_manager) = &mut self.service_manager {
+                service_manager.beat(self.clock.now().mono);
+            }
+        }
+    }
+
+    fn take_in(&mut self, input: Input) {
+        self.saved.note(&input);
+        if matches!(&input, Input::ReportAnswered { leader: Some(_), managers, .. } if !managers.is_empty()) {
+            self.api.last_orders.note();
+        }
+        if let Input::TasksFound { orders } = &input {
+            self.key_sockets.adopt(&self.api, orders);
+        }
+        // The machine may be shutting down, and a task that ends because of that has not finished.
+        if matches!(input, Input::Shutdown) && self.keeps_tasks {
+            self.runtime.leave();
+        }
+        if matches!(input, Input::Provided { .. }) {
+            self.api.activity.note(Work::Routine);
+        }
+        self.replica.handle(input, self.clock.now());
+    }
+
+    fn carry_out(&mut self, effect: Effect) -> Option<Ended> {
+        match effect {
+            Effect::Persist { number, batch } => match &self.store {
+                Some(store) => store.persist(number, batch),
+                None => return Some(Ended { failed: true, why: "the store is damaged".into() }),
+            },
+            Effect::Send { node, address, to, messages, clocks } => self.peers.send(node, &address, to, messages, clocks),
+            Effect::SendSnapshot { node, address, to, message, data } => self.peers.send_snapshot(node, &address, to, message, data),
+            Effect::Reply { ticket, answer } => self.handle.answer(ticket, answer),
+            Effect::AddMember { node, address, member, keyring } => self.peers.add_member(node, &address, member, &keyring),
+            Effect::RemoveMember { node, address, member } => self.peers.remove_member(node, &address, member),
+            Effect::Invite { node, address, to } => self.peers.invite(node, &address, to),
+            Effect::Test { node, address } => self.peers.test(node, address),
+            Effect::Measure { id, nodes } => load::measure(&self.api, id, nodes),
+            Effect::DeleteVolume { node, address, name, number } => volumes::delete(&self.api, node, address, name, number),
+            Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),
+            Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),
+            Effect::CopyVolume(order) if matches!(order.keeper, Access::Node(_)) => copies::carry_out(&self.api, *order).detach(),
+            Effect::CopyVolume(order) => {
+                self.bucket_copies.retain(|copy| !copy.is_finished());
+                self.bucket_copies.push(copies::carry_out(&self.api, *order));
+            }
+            Effect::Prune(order) => self.pruning = Some(pruning::carry_out(&self.api, *order)),
+            Effect::StopPruning => self.pruning = None,
+            Effect::LeaveRepositories => (self.bucket_copies, self.pruning) = Default::default(),
+            Effect::LookAtPaths { node, address, paths } => disk_use::look_at(&self.api, node, address, paths),
+            Effect::UploadBackup { id, backup } => backup::upload(&self.api, id, *backup),
+            Effect::Provide { id, call, script } => match &self.provider {
+                Some(provider) => {
+                    if script.is_some() {
+                        self.script.end_idle();
+                    }
+                    provider.carry_out(id, call, script);
+                }
+                None => self.handle.report(Input::Provided { id, outcome: Provider::absent() }),
+            },
+            // The work begins at once on a helper thread, so the returned future can be dropped.
+            Effect::Certify { id, call } => drop(helpers::unblock({
+                let handle = self.handle.clone();
+                move || {
+                    let (name, outcome) = acme::carry_out(&call, &|expression| evaluate(&handle, expression));
+                    handle.report(Input::Certified { id, name, outcome });
+                }
+            })),
+            Effect::SetDns { id, call } => drop(helpers::unblock({
+                let handle = self.handle.clone();
+                move || {
+                    let outcome = dns::carry_out(&call, &|expression| evaluate(&handle, expression));
+                    handle.report(Input::DnsSet { id, name: call.name, addresses: call.addresses, outcome });
+                }
+            })),
+            Effect::Report { report, try_in_order, others } => self.peers.report(report, try_in_order, others),
+            Effect::Changed { index: _, access } => {
+                if let Some(access) = access {
+                    match self.keys.learn(&access.authorities) {
+                        Ok(true) => self.handle.report(Input::CertificateStatus(self.keys.trust.certificate_status())),
+                        Ok(false) => {}
+                        Err(error) => return Some(Ended { failed: true, why: error.to_string() }),
+                    }
+                    self.peers.keep_only(&access);
+                    self.api.authorizer.learn(access);
+                }
+                self.api.activity.note(Work::Routine);
+                self.api.changes.notify();
+            }
+            // Write the keyring synchronously, because the next effect may be a reply confirming that it has been stored.
+            Effect::Keyring(keyring) => {
+                if let Err(error) = self.keys.set_keyring(keyring.as_ref()) {
+                    return Some(Ended { failed: true, why: error.to_string() });
+                }
+            }
+            Effect::Assignment(orders) => self.saved.assign(orders),
+            Effect::Task(TaskCall::Lease { since_ms }) => {
+                // Read the clocks in this order, so that a delay between the two readings can only make the lease shorter.
+                let (boot_ms, age_ms) = (lease::boot_ms(), self.clock.now().mono.saturating_sub(since_ms));
+                self.runtime.carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
+            }
+            Effect::Task(call) => {
+                self.api.activity.note(Work::Asked);
+                self.key_sockets.follow(&self.api, &call);
+                self.runtime.carry_out(call);
+            }
+            Effect::Links(table) => {
+                self.runtime.set_has_network(table.network.is_some());
+                match &self.api.docker {
+                    Some(docker) => docker.set_links(table),
+                    None => self.links.set(table),
+                }
+            }
+            Effect::Supply(supply) if supply.tasks.is_empty() => self.sleep = None,
+            Effect::Supply(supply) => {
+                let replica = self.handle.clone();
+                let report = move |demand| replica.report(Input::Demand(demand));
+                self.sleep.get_or_insert_with(|| self.links.talk_about_sleep(report)).tell(supply);
+            }
+            Effect::Ingress(table) => self.ingress.set(table),
+            Effect::Drains { node, orders } => self.drains.set(&node, orders),
+            Effect::Images(images) => self.runtime.images.have(images),
+            Effect::Notify { id, notice } => {
+                let replica = self.handle.clone();
+                let posted = async move { replica.report(Input::Notified { id, outcome: notify::post(notice).await }) };
+                self.peers.spawner().0.spawn(posted).detach();
+            }
+            Effect::Script { id, call } => self.script.call(id, call),
+            Effect::ScriptEnd { project } => self.script.end(project),
+            Effect::Log { level, text } => match level {
+                Level::Info => log::info!("{text}"),
+                Level::Warn => log::warn!("{text}"),
+                Level::Error => log::error!("{text}"),
+            },
+            Effect::Stop { failed, why } => return Some(Ended { failed, why }),
+        }
+        None
+    }
+}

@@ -1,0 +1,8 @@
+//! The daemon as a process of the operating system: its log, signals, memory and service manager.
+
+pub mod detach;
+pub(super) mod error_text;
+pub(super) mod memory;
+pub(super) mod service_manager;
+pub(super) mod signals;
+pub mod telemetry;

@@ -1,0 +1,91 @@
+//! Runs calls to the provider, which launches and terminates machines. A call blocks while it waits for a process or for the cloud's
+//! answer, so each call runs on a helper thread.
+
+use super::config::ProviderConfig;
+use crate::drivers::{inbox::ReplicaHandle, provider_script};
+use disco_model::{
+    base::ids::ClusterId,
+    io::{Input, Provided, ProviderCall},
+    projects::secret::SecretValue,
+};
+use disco_os::helpers;
+use disco_provider::{AwsConfig, AwsProvider, LocalProvider, ProviderError, script::ScriptProvider};
+use proto::Spawner;
+use smol::lock::Semaphore;
+use std::sync::Arc;
+
+/// The maximum number of calls that run at the same time. Further calls wait.
+const CALLS_MAX: usize = 3;
+
+/// The provider specified in this node's configuration.
+pub(super) struct Provider {
+    machines: Arc<Machines>,
+    spawner: Spawner,
+    replica: ReplicaHandle,
+    turns: Arc<Semaphore>,
+}
+
+enum Machines {
+    BuiltIn(Box<dyn disco_provider::Provider>),
+    /// The script comes with each call, because it is a secret of the cluster and may change.
+    Script {
+        cluster: ClusterId,
+        own_address: Option<String>,
+    },
+}
+
+impl Machines {
+    fn carry_out(&self, call: &ProviderCall, script: Option<&SecretValue>) -> Provided {
+        let (cluster, own_address) = match self {
+            Machines::BuiltIn(provider) => return disco_provider::carry_out(&**provider, call),
+            Machines::Script { cluster, own_address } => (*cluster, own_address.clone()),
+        };
+        let outcome = provider_script::with(script, cluster, |script| {
+            let provider = ScriptProvider::new(Box::new(move |function, args| script.call(function, args)), cluster, own_address);
+            disco_provider::carry_out(&provider, call)
+        });
+        outcome.unwrap_or_else(|why| Provided::Failed { why, final_: false })
+    }
+}
+
+impl Provider {
+    /// Does not contact the provider yet.
+    ///
+    /// # Errors
+    /// The provider cannot be created from this configuration.
+    pub(super) fn of(
+        kind: &ProviderConfig,
+        cluster: ClusterId,
+        name: String,
+        spawner: Spawner,
+        replica: ReplicaHandle,
+    ) -> Result<Provider, ProviderError> {
+        let machines = match kind.clone() {
+            ProviderConfig::Local { root, binary } => {
+                Machines::BuiltIn(Box::new(LocalProvider::new(root, cluster, name, binary).in_daemon()))
+            }
+            ProviderConfig::Script { own_address } => Machines::Script { cluster, own_address },
+            ProviderConfig::Aws { region, endpoint } => {
+                let aws = AwsProvider::new(&AwsConfig { region, endpoint, credentials_profile: None }, cluster, name)?;
+                Machines::BuiltIn(Box::new(aws.with_memory_sizes()))
+            }
+        };
+        Ok(Provider { machines: Arc::new(machines), spawner, replica, turns: Arc::new(Semaphore::new(CALLS_MAX)) })
+    }
+
+    /// Reports `Input::Provided { id }` when the call has ended.
+    pub(super) fn carry_out(&self, id: u64, call: ProviderCall, script: Option<SecretValue>) {
+        let (machines, replica, turns) = (self.machines.clone(), self.replica.clone(), self.turns.clone());
+        let carried_out = async move {
+            let _turn = turns.acquire().await;
+            let outcome = helpers::unblock(move || machines.carry_out(&call, script.as_ref())).await;
+            replica.report(Input::Provided { id, outcome });
+        };
+        self.spawner.0.spawn(carried_out).detach();
+    }
+
+    /// The result that every provider call gets if this node has no provider configured.
+    pub(crate) fn absent() -> Provided {
+        Provided::Failed { why: "this node's configuration names no provider".into(), final_: false }
+    }
+}

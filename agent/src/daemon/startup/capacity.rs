@@ -1,0 +1,79 @@
+//! Finds out at the start how much of its machine this node has for tasks.
+
+use crate::daemon::config::Config;
+use disco_model::cluster::share::{Offer, Share};
+use disco_os::{free_space, machine};
+use std::{fs, path::Path};
+
+pub(in crate::daemon) fn of(config: &Config) -> Offer {
+    let lent = config.share;
+    let group = disco_runner::group_of_tasks(config.runner.is_some());
+    let groups = || group.iter().flat_map(|group| group.ancestors());
+    let of_v1 = config.runner.is_none().then(memory_of_v1).flatten();
+    let memory = groups().filter_map(|group| number(&group.join("memory.max"))).chain(of_v1).chain(lent.memory).min();
+    let cpus_milli =
+        groups().filter_map(|group| quota_milli(&fs::read_to_string(group.join("cpu.max")).ok()?)).chain(lent.cpus_milli).min();
+    let disk = match &config.volumes_device {
+        Some(device) => size_of_device(device),
+        None => free_space::size(&config.data_dir).ok().map(|(all, _)| all).into_iter().chain(lent.disk).min(),
+    };
+    let memory = memory.filter(|bytes| *bytes < machine::memory());
+    let cpus_milli = cpus_milli.filter(|milli| *milli < machine::busy().cpus * 1000);
+    Offer { lent, room: Share { memory, cpus_milli, disk }, ..Offer::default() }
+}
+
+/// A line at the end of disco.toml may land in `[labels]`. It is no error, because such a label may be meant.
+pub(super) fn warn_of_labels(config: &Config) {
+    for (key, value) in config.labels.iter().filter(|(key, value)| looks_like_share(key, value)) {
+        log::warn!("{key}={value} is a label and limits nothing; for a share, set `{key}` at the top of disco.toml");
+    }
+}
+
+fn looks_like_share(key: &str, value: &str) -> bool {
+    ["memory", "cpus", "disk"].contains(&key) && value.starts_with(|c: char| c.is_ascii_digit())
+}
+
+/// For the node's record, which a leader of an earlier release also reads.
+pub(in crate::daemon) fn memory(offer: &Offer) -> u64 {
+    offer.room.memory.unwrap_or_else(machine::memory)
+}
+
+pub(in crate::daemon) fn cpus(offer: &Offer) -> u32 {
+    offer.room.cpus_milli.map_or_else(machine::cpus, |milli| milli.div_ceil(1000))
+}
+
+fn number(file: &Path) -> Option<u64> {
+    fs::read_to_string(file).ok()?.trim().parse().ok()
+}
+
+/// `cpu.max` has a quota or `max`, and a period.
+fn quota_milli(text: &str) -> Option<u32> {
+    let (quota, period) = text.trim().split_once(' ')?;
+    quota.parse::<u64>().ok()?.checked_mul(1000)?.checked_div(period.parse().ok()?)?.try_into().ok()
+}
+
+/// A container sees its own group at the top. `machine::cpus` knows the quota of cgroup v1.
+fn memory_of_v1() -> Option<u64> {
+    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let own = Path::new("/sys/fs/cgroup/memory").join(groups.lines().find_map(|line| line.split_once(":memory:/"))?.1);
+    own.ancestors().filter_map(|group| number(&group.join("memory.limit_in_bytes"))).min()
+}
+
+/// The daemon may not open the device. Sysfs counts sectors of 512 bytes.
+fn size_of_device(device: &Path) -> Option<u64> {
+    Some(512 * number(&Path::new("/sys/class/block").join(fs::canonicalize(device).ok()?.file_name()?).join("size"))?)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_an_amount_looks_like_a_share() {
+        let labels = [("memory", "2GiB"), ("disk", "ssd"), ("rack", "2")];
+        assert_eq!(labels.map(|(key, value)| super::looks_like_share(key, value)), [true, false, false]);
+    }
+
+    #[test]
+    fn a_quota_is_a_part_of_its_period() {
+        assert_eq!(["150000 100000\n", "max 100000\n", "5 0", ""].map(super::quota_milli), [Some(1500), None, None, None]);
+    }
+}

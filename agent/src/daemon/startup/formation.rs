@@ -1,0 +1,115 @@
+//! How nodes form a single cluster when all they have is a config file.
+//!
+//! If a node is allowed to originate a cluster and has seeds, it first spends `originate_after` looking for an existing cluster.
+//! `logic/formation.rs` decides when the search ends. During the search, the node answers each join request with "not formed yet" and its own
+//! id. A node does not originate a cluster while it gets this answer from a node with a lower id. As a result, only the node with the
+//! lowest id originates one.
+//!
+//! This works only if the nodes trust each other from the start, which they do if they were started from the same prebuilt machine image
+//! (`image.rs`). Without an image, a node does not answer other nodes, and it originates a cluster unless it finds one.
+
+use super::{
+    image::Image,
+    join::{Applicant, JoinError, Round},
+};
+use crate::{
+    daemon::{config::Config, data_dir::Identity},
+    drivers::api::before_join,
+};
+use disco_core::logic::formation::{Forming, Next};
+use disco_model::base::ids::NodeId;
+use disco_os::wall_clock::wall_ms;
+use disco_pki::Trust;
+use futures_lite::future::or;
+use proto::{Listener, ServerLimits, Spawner};
+use std::time::{Duration, Instant};
+
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The result of [`look_around`].
+pub(crate) enum Formed {
+    /// A cluster has admitted this node.
+    Joined(Box<Identity>),
+    /// There is no cluster to join: this node must originate one.
+    Originate,
+}
+
+/// Looks for a cluster until one admits this node, or until this node must originate one.
+///
+/// # Errors
+/// A seed refused this node permanently or sent an invalid reply, a seed belongs to a cluster for which this node has no token, or a file
+/// cannot be written.
+pub(crate) async fn look_around(
+    mut applicant: Applicant<'_>,
+    config: &Config,
+    image: Option<&Image>,
+    spawner: Spawner,
+) -> Result<Formed, JoinError> {
+    let node = applicant.node();
+    let shown = image.and_then(|image| applicant_certificate(&applicant, image));
+    let answering = async {
+        if let Some(shown) = shown {
+            answer_joiners(node, shown, config, spawner.clone()).await;
+        }
+        std::future::pending().await
+    };
+    let looking = async {
+        let began = Instant::now();
+        let mut forming = Forming::new(node, config.originate_after_ms, 0);
+        let mut has_told = false;
+        loop {
+            // A machine may boot before its network is up.
+            let is_blind = image.is_some_and(Image::has_project) && !disco_provider::seeds::any_answers(&config.seeds).await;
+            let mut seen = match applicant.round(&config.seeds).await? {
+                Round::In(identity) => return Ok(Formed::Joined(identity)),
+                Round::Out { others, seen, .. } => {
+                    // A seed belongs to another cluster. Report this as an error, instead of silently creating one more cluster.
+                    if let Some(address) = others.into_iter().next() {
+                        return Err(JoinError::OtherCluster { address });
+                    }
+                    seen
+                }
+            };
+            let now = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+            // Other configurations may list only the other nodes.
+            seen.is_outsider = is_blind || (seen.is_outsider && image.is_some_and(Image::has_project));
+            if seen.is_outsider && now >= config.originate_after_ms && !std::mem::replace(&mut has_told, true) {
+                let why = if is_blind { "cannot be looked up" } else { "leads to other machines only. To start one, add this node there" };
+                log::warn!("this node waits, and starts no cluster: `seeds` {why}");
+            }
+            if forming.looked(&seen, now) == Next::Originate {
+                return Ok(Formed::Originate);
+            }
+            async_io::Timer::after(PAUSE).await;
+        }
+    };
+    or(looking, answering).await
+}
+
+/// A certificate, its key and the CA's certificate, all DER.
+type Shown = (Vec<u8>, Vec<u8>, Vec<u8>);
+
+/// Makes the certificate that this node presents before it is in a cluster. `None` if the certificate cannot be made.
+fn applicant_certificate(applicant: &Applicant<'_>, image: &Image) -> Option<Shown> {
+    // Joining nodes talk only to managers, so this node needs a manager's certificate. It can sign one, because the image has the CA's key.
+    let certificate = image.authority.sign_manager(applicant.node(), &disco_pki::public_key(applicant.key()).ok()?, wall_ms()).ok()?;
+    Some((certificate, applicant.key().to_vec(), image.authority.certificate().to_vec()))
+}
+
+/// Answers join requests with "not formed yet". Returns only after an error, which it logs. The search for a cluster continues in that
+/// case.
+async fn answer_joiners(node: NodeId, (certificate, key, ca): Shown, config: &Config, spawner: Spawner) {
+    let trust = Trust::new();
+    if let Err(error) = trust.install(&certificate, &key, &ca) {
+        return log::warn!("cannot answer join requests while looking for a cluster: {error}");
+    }
+    let limits = ServerLimits::default();
+    match Listener::tcp(config.listen, trust.server_tls()) {
+        Ok(port) => {
+            if let Err(error) = proto::serve(spawner, port, before_join::routes(node, &limits), limits).await {
+                log::warn!("cannot answer join requests while looking for a cluster: {error}");
+            }
+        }
+        Err(error) => log::warn!("cannot listen on {} before there is a cluster: {error}", config.listen),
+    }
+}

@@ -1,0 +1,91 @@
+//! Reads the files of a prebuilt machine image: the CA of the future cluster (`ca.crt`, `ca.key`) and a join token for its workers
+//! (`token`). `disco init --image` writes these files. Machines that boot from the same image share the CA, so they trust each other at
+//! once.
+//!
+//! An image with a project (`drivers/api/first_apply.rs`) needs no command at all: its token is for managers, and a second one is for volunteers.
+
+use crate::daemon::config::Config;
+use disco_model::{
+    cluster::{node::Role, token::TokenRecord},
+    machines::node_image::{LABEL, VOLUNTEER, VOLUNTEER_TOKEN},
+};
+use disco_pki::{Authority, BadToken, FilesError, ImageFiles, JoinToken, PkiError, ca_digest};
+use std::{fs, io, path::Path};
+
+/// Ten years, the longest lifetime of a token.
+const TOKEN_TTL_MS: u64 = 10 * 365 * 24 * 3_600_000;
+
+#[derive(Debug, thiserror::Error)]
+pub(in crate::daemon) enum ImageError {
+    #[error(transparent)]
+    File(#[from] FilesError),
+    #[error("cannot use the image's ca.crt and ca.key")]
+    Authority(#[from] PkiError),
+    #[error("the image's token is {0}")]
+    Token(#[from] BadToken),
+    #[error("the image's token does not belong to the CA in the image's ca.crt")]
+    OtherCa,
+    #[error("cannot read the image's {VOLUNTEER_TOKEN}")]
+    Volunteers(#[source] io::Error),
+}
+
+pub(in crate::daemon) struct Image {
+    pub authority: Authority,
+    pub token: JoinToken,
+    /// Only an image with a project has it.
+    volunteers: Option<JoinToken>,
+}
+
+impl Image {
+    /// The image that the configuration names, if any.
+    ///
+    /// # Errors
+    /// See [`Image::read`].
+    pub(in crate::daemon) fn of(config: &Config) -> Result<Option<Image>, ImageError> {
+        config.image.as_deref().map(Image::read).transpose()
+    }
+
+    /// # Errors
+    /// A file is missing or damaged, or the token is for another CA.
+    pub(in crate::daemon) fn read(folder: &Path) -> Result<Image, ImageError> {
+        let files = ImageFiles::new(folder);
+        let (key, certificate, token) = files.read()?;
+        let authority = Authority::open(&key, &certificate)?;
+        let token: JoinToken = token.parse()?;
+        if ca_digest(authority.certificate()) != token.ca_digest {
+            return Err(ImageError::OtherCa);
+        }
+        let volunteers = match fs::read_to_string(folder.join(VOLUNTEER_TOKEN)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            text => Some(text.map_err(ImageError::Volunteers)?.trim().parse()?),
+        };
+        Ok(Image { authority, token, volunteers })
+    }
+
+    pub(super) fn has_project(&self) -> bool {
+        self.volunteers.is_some()
+    }
+
+    /// The image's tokens in the new cluster's state. Its own token admits any number of nodes with any labels. Limits would add
+    /// no security, because every machine with the image also has the CA's key.
+    pub(crate) fn token_records(&self, now_ms: u64) -> Vec<TokenRecord> {
+        let own = TokenRecord {
+            id: "image".into(),
+            hash: Vec::new(),
+            role: if self.has_project() { Role::Manager } else { Role::Worker },
+            created_ms: now_ms,
+            expires_ms: now_ms + TOKEN_TTL_MS,
+            uses_left: u32::MAX,
+            labels: None,
+            key: Some(self.token.key()),
+        };
+        let volunteers = self.volunteers.as_ref().map(|token| TokenRecord {
+            id: VOLUNTEER.into(),
+            role: Role::Worker,
+            labels: Some([(LABEL.into(), Some(VOLUNTEER.into()))].into()),
+            key: Some(token.key()),
+            ..own.clone()
+        });
+        [own].into_iter().chain(volunteers).collect()
+    }
+}

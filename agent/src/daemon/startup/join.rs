@@ -1,0 +1,211 @@
+//! How a node joins a cluster. The node asks one seed after the other, until a seed admits it or refuses it permanently.
+//!
+//! The node saves its key before the first request, so after a crash it asks again as the same node. If the first request has already used
+//! up the token, the cluster sends the same certificate again.
+//!
+//! The token identifies the cluster's CA. Before the node sends a request, it uses this CA to check that the server is a manager. The token
+//! is never sent; the node only uses it to sign the request.
+
+use super::capacity;
+use crate::{
+    daemon::{
+        config::Config,
+        data_dir::{DataDir, DataDirError, Identity},
+    },
+    drivers::{
+        peers::join::{Admitted, Answer, JoinRequest, ask},
+        store::{Expect, Store, StoreError},
+    },
+};
+use disco_core::logic::formation::Seen;
+use disco_model::base::{
+    ids::{ClusterId, NodeId},
+    limits::SEEDS_MAX,
+};
+use disco_pki::{FilesError, JoinToken, KeyFiles, PkiError};
+use proto::Spawner;
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+/// The pause between two rounds over all seeds. It doubles after each round.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Debug, thiserror::Error)]
+pub(in crate::daemon) enum JoinError {
+    #[error("no seed belongs to the token's cluster: each has a certificate of another CA (last asked: `{address}`)")]
+    OtherCluster { address: String },
+    #[error("`{address}` refused to admit this node: {why}")]
+    Refused { address: String, why: String },
+    #[error("`{address}` sent an invalid certificate")]
+    Reply { address: String, source: PkiError },
+    #[error("`{address}` sent an invalid answer: {why}")]
+    BadReply { address: String, why: String },
+    #[error(transparent)]
+    Key(#[from] PkiError),
+    #[error(transparent)]
+    File(#[from] FilesError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+}
+
+/// Asks until a cluster admits the node, and saves the certificate and the identity.
+///
+/// # Errors
+/// A seed refused this node permanently or sent an invalid reply, all seeds belong to another cluster, or a file cannot be written.
+pub(in crate::daemon) async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Identity, JoinError> {
+    let mut pause = PAUSE_MIN;
+    loop {
+        match applicant.round(seeds).await? {
+            Round::In(identity) => return Ok(*identity),
+            // If every seed has a different CA from the one in the token, the token is wrong. If only some seeds have a different CA, keep
+            // trying, because another cluster may have taken over their addresses.
+            Round::Out { others, asked, .. } if others.len() == asked && asked > 0 => {
+                return Err(JoinError::OtherCluster { address: others.into_iter().next_back().unwrap_or_default() });
+            }
+            Round::Out { .. } => {}
+        }
+        // Randomize the pause, so that nodes that start together do not all ask at the same moment.
+        async_io::Timer::after(pause.mul_f32(0.5 + disco_pki::random_fraction())).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// The result of asking every seed once.
+pub(in crate::daemon) enum Round {
+    In(Box<Identity>),
+    Out {
+        asked: usize,
+        /// The addresses of the seeds whose CA differs from the one in the token.
+        others: Vec<String>,
+        seen: Seen,
+    },
+}
+
+/// A node that wants to join. Its key is on disk, and its request is ready.
+pub(in crate::daemon) struct Applicant<'a> {
+    data_dir: &'a DataDir,
+    files: KeyFiles,
+    /// `None`: the node can look for a cluster, but not join it.
+    token: Option<JoinToken>,
+    key: Vec<u8>,
+    node: NodeId,
+    join_request: JoinRequest,
+    spawner: Spawner,
+    /// The last problem that was logged for each seed.
+    logged: BTreeMap<String, String>,
+}
+
+impl<'a> Applicant<'a> {
+    /// # Errors
+    /// The data dir already holds another node's state, or it cannot be written.
+    pub(in crate::daemon) fn new(
+        data_dir: &'a DataDir,
+        config: &Config,
+        token: Option<JoinToken>,
+        name: String,
+        address: String,
+        spawner: Spawner,
+    ) -> Result<Applicant<'a>, JoinError> {
+        let files = KeyFiles::new(data_dir.path());
+        drop(Store::open(&data_dir.file("store.redb"), Expect::New)?);
+        let key = files.key_or_new()?;
+        let offer = capacity::of(config);
+        let join_request = JoinRequest {
+            csr: disco_pki::new_csr(&key)?,
+            name,
+            address,
+            cpus: capacity::cpus(&offer),
+            memory: capacity::memory(&offer),
+            labels: config.labels.clone(),
+            instance: config.instance.clone(),
+        };
+        let node = disco_pki::node_of(&disco_pki::public_key(&key)?);
+        Ok(Applicant { data_dir, files, token, key, node, join_request, spawner, logged: BTreeMap::new() })
+    }
+
+    pub(in crate::daemon) fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// PKCS#8 DER.
+    pub(in crate::daemon) fn key(&self) -> &[u8] {
+        &self.key
+    }
+
+    /// Asks each seed once, and stops as soon as one admits this node. Skips this node's own address.
+    ///
+    /// # Errors
+    /// A seed refused this node permanently or sent an invalid reply, or a file cannot be written.
+    pub(in crate::daemon) async fn round(&mut self, seeds: &[String]) -> Result<Round, JoinError> {
+        let (mut asked, mut others, mut seen) = (0, Vec::new(), Seen::default());
+        let addresses = disco_provider::seeds::resolve(seeds).await;
+        let is_unlisted = addresses.iter().any(|one| one.parse::<SocketAddr>().is_ok()) && !addresses.contains(&self.join_request.address);
+        for address in addresses {
+            if address == self.join_request.address {
+                continue;
+            }
+            asked += 1;
+            let tls = disco_pki::joiner_tls(self.token.as_ref().map_or([0; 32], |token| token.ca_digest));
+            match ask(&self.spawner, &address, tls, self.token.as_ref(), &self.join_request).await {
+                Answer::Admitted(admitted) => return self.take(&address, *admitted).map(|identity| Round::In(Box::new(identity))),
+                Answer::Unformed(id) => seen.unformed.extend(id),
+                Answer::Never(why) => return Err(JoinError::Refused { address, why }),
+                Answer::OtherCa => others.push(address),
+                Answer::NotNow(why) => {
+                    seen.formed = true;
+                    let why = format!("{address} says: {why}");
+                    self.tell(address, why);
+                }
+                Answer::Silent(why) => self.tell(address, why),
+            }
+        }
+        // Behind a NAT, or with several addresses, this node gets its own answer.
+        seen.is_outsider = is_unlisted && !seen.unformed.contains(&self.node);
+        Ok(Round::Out { asked, others, seen })
+    }
+
+    /// Logs a problem with a seed, unless the same problem was the last one logged for this seed.
+    fn tell(&mut self, address: String, why: String) {
+        if self.logged.get(&address) != Some(&why) {
+            log::warn!("cannot join yet: {why}");
+            // Limit the size of the map, because a list of seeds may contain new addresses each time it is read.
+            if self.logged.len() >= SEEDS_MAX {
+                self.logged.clear();
+            }
+            self.logged.insert(address, why);
+        }
+    }
+
+    fn take(&self, seed: &str, admitted: Admitted) -> Result<Identity, JoinError> {
+        let token = self.token.as_ref().expect("no manager admits a node without a token");
+        let cluster = check(seed, &admitted, token, self.node, &self.key)?;
+        self.files.save_certificates(&admitted.certificate, &admitted.ca)?;
+        self.data_dir.save_managers(&admitted.managers)?;
+        let name = self.join_request.name.clone();
+        let identity = Identity { node: self.node, cluster, cluster_name: admitted.cluster_name, name, originating: false };
+        self.data_dir.save_identity(&identity)?;
+        Ok(identity)
+    }
+}
+
+/// Checks that the certificate is for our key and is signed by the CA that the token names.
+fn check(seed: &str, admitted: &Admitted, token: &JoinToken, node: NodeId, key: &[u8]) -> Result<ClusterId, JoinError> {
+    let bad_reply = |why: &str| JoinError::BadReply { address: seed.to_owned(), why: why.to_owned() };
+    if disco_pki::ca_digest(&admitted.ca) != token.ca_digest {
+        return Err(bad_reply("its CA is not the one in the token"));
+    }
+    if admitted.node != node.to_string() {
+        return Err(bad_reply("it is for a different node"));
+    }
+    // Install the certificate in a temporary `Trust`. This runs the checks that TLS will make later, so a bad certificate is noticed before
+    // any file is written.
+    let trust = disco_pki::Trust::new();
+    trust.install(&admitted.certificate, key, &admitted.ca).map_err(|source| JoinError::Reply { address: seed.to_owned(), source })?;
+    let identity = trust.identity().expect("the lines above have installed it");
+    if identity.subject != disco_pki::Subject::Node(node) {
+        return Err(bad_reply("the certificate belongs to another node"));
+    }
+    Ok(identity.cluster)
+}

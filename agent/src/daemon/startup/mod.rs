@@ -1,0 +1,8 @@
+//! How a node gets into a cluster when it starts: it creates one, or joins one.
+
+pub(super) mod capacity;
+pub(super) mod first_node;
+pub(super) mod formation;
+pub(super) mod image;
+pub(super) mod join;
+pub(super) mod replica_config;

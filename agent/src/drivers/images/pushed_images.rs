@@ -1,0 +1,133 @@
+//! Images that users have uploaded (pushed) to the cluster. Every manager keeps a copy of each such image, so that no image is lost if one
+//! node fails.
+
+use super::{Images, Transfer, manifest::Blob, order::Work};
+use async_io::Timer;
+use disco_model::{base::digest::Digest, io::Input, services::container::Image};
+use std::{
+    collections::BTreeSet,
+    os::fd::OwnedFd,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+/// How often a manager tries again to get images that it lacks.
+const TRY_AGAIN: Duration = Duration::from_secs(30);
+
+/// How often a departing node asks whether another manager has its images.
+const ASK_AGAIN: Duration = Duration::from_millis(200);
+
+/// The images that this node must have.
+#[derive(Default)]
+pub(super) struct Pushed(Mutex<(BTreeSet<Digest>, Option<smol::Task<()>>)>);
+
+/// A newly imported image. As long as this value exists, the image is protected from deletion, even though no task needs it yet.
+pub struct NewImage {
+    pub digest: Digest,
+    /// The size of its files.
+    pub bytes: u64,
+    /// Empty: it names none.
+    pub(crate) architectures: Vec<String>,
+    _transfer: Arc<Transfer>,
+}
+
+impl Images {
+    /// Imports an image from an archive, like `import`. Concurrent calls run one after the other. `joins`: see `Work::Import`.
+    pub async fn take(&self, archive: OwnedFd, name: String, joins: Option<Vec<Digest>>) -> Result<NewImage, String> {
+        let _turn = self.importing.lock().await;
+        let _arriving = self.arriving();
+        let digest = self.import_with(archive, Work::Import { name: Some(name), joins }).await?;
+        let transfer = self.transfer(digest);
+        let record = self.complete(digest).await.ok_or("some of its files are missing")?;
+        let store = self.store.clone();
+        let synced = disco_os::helpers::unblock(move || store.sync(&digest, &record).map(|()| record)).await;
+        let record = synced.map_err(|error| format!("cannot store it: {error}"))?;
+        Ok(NewImage {
+            digest,
+            bytes: record.files().map(|file| file.bytes).sum(),
+            architectures: record.manifests.into_keys().collect(),
+            _transfer: transfer,
+        })
+    }
+
+    /// Returns all files of an image, or `None` if this node lacks any of them. The documents that describe the image come first, followed
+    /// by its layers.
+    pub(super) async fn files(&self, digest: Digest) -> Option<Vec<Blob>> {
+        self.complete(digest).await.map(|known| known.files().copied().collect())
+    }
+
+    /// Replaces the list of images that this node must have, and starts to copy the missing images from other nodes.
+    pub fn have(self: &Arc<Images>, images: Vec<Image>) {
+        let digests = images.iter().filter_map(|image| image.digest).collect();
+        let neighbours = self.neighbours.as_ref().filter(|_| !images.is_empty());
+        let copying = neighbours.map(|neighbours| neighbours.peers.spawner().0.spawn(self.clone().get(images)));
+        // The assignment drops, and thereby cancels, the async task that the previous call started.
+        *self.pushed.lock() = (digests, copying);
+        self.room.look_again();
+    }
+
+    async fn get(self: Arc<Images>, mut images: Vec<Image>) {
+        loop {
+            let mut missing = Vec::new();
+            for image in images {
+                if let Err(why) = self.fetch(&image, None, |_| {}).await {
+                    log::warn!("this manager lacks the image {image}: {why}");
+                    missing.push(image);
+                }
+            }
+            if missing.is_empty() {
+                return;
+            }
+            images = missing;
+            Timer::after(TRY_AGAIN).await;
+        }
+    }
+
+    /// Call it before this node departs. Reports `Input::ImagesAwaited` at once, and then keeps the replica up to date in the background.
+    pub(crate) fn watch_handover(self: &Arc<Images>) {
+        let mut left: Vec<Digest> = self.pushed.lock().0.iter().copied().collect();
+        let Some(neighbours) = self.neighbours.as_ref().filter(|_| !left.is_empty()) else { return };
+        neighbours.replica.report(Input::ImagesAwaited(true));
+        let (images, replica) = (self.clone(), neighbours.replica.clone());
+        let watching = async move {
+            // If no manager ever answers, all are stopping, and nobody would fetch the images.
+            let mut are_awaited = false;
+            while !left.is_empty() {
+                // A manager that is busy with the copy may answer too late.
+                are_awaited = images.are_awaited(&mut left).await.unwrap_or(are_awaited);
+                replica.report(Input::ImagesAwaited(are_awaited));
+                Timer::after(ASK_AGAIN).await;
+            }
+        };
+        neighbours.peers.spawner().0.spawn(watching).detach();
+    }
+
+    /// Drops the last images of `left` while another node has them. Returns whether a manager needs the next one. `None`: none answers.
+    async fn are_awaited(&self, left: &mut Vec<Digest>) -> Option<bool> {
+        let neighbours = self.neighbours.as_ref()?;
+        while let Some(digest) = left.last().copied() {
+            if self.complete(digest).await.is_some() {
+                let sources = neighbours.sources(digest).await;
+                if let (None, answers) = neighbours.ask(digest, &sources.nodes, true).await {
+                    return (answers.is_pushed || sources.nodes.is_empty()).then_some(answers.is_pushed);
+                }
+            }
+            left.pop();
+        }
+        Some(false)
+    }
+
+    pub(super) fn in_transfer(&self) -> Vec<Digest> {
+        self.transfers().iter().filter(|(_, transfer)| transfer.strong_count() > 0).map(|(digest, _)| *digest).collect()
+    }
+}
+
+impl Pushed {
+    pub(super) fn digests(&self) -> Vec<Digest> {
+        self.lock().0.iter().copied().collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (BTreeSet<Digest>, Option<smol::Task<()>>)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

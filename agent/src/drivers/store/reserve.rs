@@ -1,0 +1,108 @@
+//! The store's file, with disk space of its own beyond its end, so that a manager can write when others have filled the disk.
+//!
+//! Freeing a file in that moment would not do: on ext4, a container's root has then also used the blocks that the daemon's user may never
+//! take, and the freed ones would only go back to those. So this file also keeps its blocks for as long as room is short.
+
+use disco_model::base::limits::DISK_RESERVE_BYTES;
+use disco_os::{free_space, reserve::Reserve};
+use redb::{BackendError, DatabaseError, StorageBackend, backends::FileBackend};
+use rustix::fs::{FallocateFlags, fallocate};
+use std::{
+    fs::{File, OpenOptions},
+    io::{self, ErrorKind},
+    ops::Bound,
+    path::Path,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+#[derive(Debug)]
+pub(super) struct Reserved {
+    inner: FileBackend,
+    file: File,
+    /// The length that redb has set. The file may have a former, greater one, as after a crash while it shrinks.
+    length: AtomicU64,
+    /// For a file system that copies on write, and so needs new blocks anyway.
+    reserve: Reserve,
+}
+
+impl Reserved {
+    pub(super) fn open(path: &Path) -> Result<Reserved, DatabaseError> {
+        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        let (length, reserve) = (file.metadata()?.len().into(), Reserve::of(path.parent().unwrap_or(path)));
+        let reserved = Reserved { inner: FileBackend::new(file.try_clone()?)?, file, length, reserve };
+        reserved.allocate();
+        Ok(reserved)
+    }
+
+    fn has_room(&self) -> bool {
+        free_space::left(&self.file).is_ok_and(|left| left > 0)
+    }
+
+    /// Not every file system can do this, and the store works without it.
+    fn allocate(&self) {
+        if self.has_room() {
+            let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, self.length.load(Relaxed) + DISK_RESERVE_BYTES);
+        }
+    }
+
+    fn with_reserve(&self, work: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        loop {
+            match work() {
+                Err(error) if error.kind() == ErrorKind::StorageFull && self.reserve.release() => {}
+                done => return done,
+            }
+        }
+    }
+}
+
+impl StorageBackend for Reserved {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.length.load(Relaxed))
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.inner.read(offset, out)
+    }
+
+    fn set_len(&self, length: u64) -> io::Result<()> {
+        let (before, on_disk) = (self.length.load(Relaxed), self.inner.len()?);
+        // redb expects zeros in what it adds.
+        for offset in (before..length.min(on_disk)).step_by(4096) {
+            self.write(offset, &[0; 4096][..4096.min(length.min(on_disk) - offset) as usize])?;
+        }
+        if length > on_disk || length < on_disk && self.has_room() {
+            self.with_reserve(|| self.inner.set_len(length))?;
+        }
+        self.length.store(length, Relaxed);
+        self.allocate();
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.inner.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.with_reserve(|| self.inner.write(offset, data))
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.inner.close()
+    }
+
+    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+        self.inner.try_lock_range(start, end)
+    }
+
+    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+        self.inner.try_lock_shared_range(start, end)
+    }
+
+    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
+        self.inner.unlock_range(start, end)
+    }
+
+    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+        self.inner.query_lock_range(start, end)
+    }
+}

@@ -1,0 +1,108 @@
+//! `disco bootstrap`: creates the cluster that client.js describes, or continues an interrupted bootstrap.
+
+use crate::args::Global;
+use crate::folder::context::Context;
+use crate::folder::modules::Modules;
+use crate::project::Project;
+use crate::project::load;
+use crate::project::take_over::Consent;
+use crate::provider::site_of;
+use crate::render::{json, status as screen};
+use crate::script::hooks::Script;
+use crate::script::ops::Ops;
+use crate::script::rehearsal;
+use crate::terminal::message::{Exit, Failure};
+use crate::terminal::out::{Out, now_ms};
+use crate::terminal::text::Paint;
+use proto::Spawner;
+
+pub async fn run(global: &Global, out: Out, spawner: &Spawner, consent: Consent) -> Result<Exit, Failure> {
+    let context = Context::new(global)?;
+    // Before creating anything, even the lock file, check that client.js exists.
+    Script::must_be_there(&context)?;
+    let mut project = Project::open(context, out, spawner, site_of)?;
+    project.consent = consent;
+    show(run_scripts(project, true).await?).await
+}
+
+/// Runs client.js. If `loads` is true, also sends cluster.js to the cluster afterwards.
+pub(in crate::commands) async fn run_scripts(project: Project, loads: bool) -> Result<Project, Failure> {
+    let (context, yes) = (project.context.clone(), project.consent.yes);
+    let ops = Ops::new(project, yes);
+    let outcome = work(&context, &ops, loads).await;
+    let project = ops.into_project();
+    if let Err(failure) = outcome {
+        project.leave_no_trace();
+        return Err(failure);
+    }
+    Ok(project)
+}
+
+/// Prints the first line of the cluster's status. With `--json`, prints the whole status.
+pub(in crate::commands) async fn show(mut project: Project) -> Result<Exit, Failure> {
+    let out = project.out;
+    let Some(status) = project.status_if_any().await? else {
+        project.progress.line("client.js has ended without creating a cluster");
+        return Ok(Exit::Done);
+    };
+    project.remember(&status)?;
+    if out.json {
+        out.document(&json::status(&status))?;
+    } else {
+        project.progress.line(screen::screen(&status, now_ms(), Paint::off()).lines().next().unwrap_or_default());
+    }
+    Ok(Exit::Done)
+}
+
+/// Reads all scripts and calls `init()` in client.js before anything is created, so that a faulty script changes nothing.
+async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> {
+    let modules = if loads && Modules::are_there(context) { Some(Modules::collect(context)?) } else { None };
+    if let Some(modules) = &modules {
+        modules.warn(ops.project().await.out);
+    }
+    let mut script = Script::load(context, ops).await?;
+    script.require("bootstrap", "export async function bootstrap(cluster) { … }")?;
+    let options = script.init(ops).await?;
+    {
+        let mut project = ops.project().await;
+        project.check_restored_options(&options)?;
+        site_of(&options.provider)?.pick_up(&mut project, &options).await?;
+        if project.skips_steps {
+            return Ok(());
+        }
+        project.begin_restore()?;
+        project.kind()?.revive(&mut project).await?;
+        // A healthy cluster's client.js does not get to `start_instance`.
+        if project.kind()?.launches_machines() && project.backup.is_none() && project.client()?.is_some() {
+            let wish = rehearsal::foresee(context).await.wish;
+            if !wish.is_null() {
+                project.kind()?.change_machines(&mut project, &options, &wish).await?;
+            }
+        }
+        crate::project::steps::send_setup(&mut project).await?;
+        if project.kind()?.checks_intent() && project.client()?.is_none() {
+            project.intent = rehearsal::foresee(context).await;
+        }
+    }
+    let outcome = steps(&mut script, ops, modules.as_ref()).await;
+    if outcome.is_err() {
+        tell_costs(&mut *ops.project().await);
+    }
+    outcome
+}
+
+fn tell_costs(project: &mut Project) {
+    let billed = project.kind().map(|site| site.billed(project)).unwrap_or_default();
+    if !billed.is_empty() {
+        let ways = "`disco bootstrap` continues with it, `disco destroy` ends it";
+        project.progress.line(format!("this stays and costs money: {}; {ways}", billed.join(", ")));
+    }
+}
+
+async fn steps(script: &mut Script, ops: &Ops, modules: Option<&Modules>) -> Result<(), Failure> {
+    script.call("bootstrap", ops).await?;
+    match modules {
+        Some(modules) => load::run(&mut *ops.project().await, modules).await,
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,129 @@
+//! `disco destroy`: ends the cluster, even if no node answers any more.
+
+use crate::args::Global;
+use crate::cluster::client::TimeLimits;
+use crate::folder::context::Context;
+use crate::project::Project;
+use crate::project::steps;
+use crate::provider::site_of;
+use crate::render::volumes;
+use crate::script::hooks::Script;
+use crate::script::ops::Ops;
+use crate::terminal::message::{Exit, Failure};
+use crate::terminal::out::Out;
+use crate::terminal::prompt::ask;
+use crate::terminal::text::plain;
+use proto::{Spawner, v1};
+use std::time::Duration;
+
+pub async fn run(global: &Global, out: Out, spawner: &Spawner, yes: bool) -> Result<Exit, Failure> {
+    let context = Context::new(global)?;
+    if !context.disco().exists() || context.node.is_some() {
+        out.say(format!("there is no cluster in {}: nothing to destroy", context.folder.display()));
+        return Ok(Exit::Done);
+    }
+    let unit = crate::commands::projects::everyday::autostart::unit_of(&context);
+    let mut project = Project::open(context.clone(), out, spawner, site_of)?;
+    let name = project.settled.as_ref().map(|site| site.cluster.name.clone());
+    let mut left = Vec::new();
+    if let Some(name) = &name {
+        let status = project.status(TimeLimits { answered: Duration::from_secs(5), unreached: Duration::from_secs(1) }).await;
+        // Continue without a status if necessary: there may be no leader, or this folder may never have received a certificate.
+        let status = status.ok().flatten();
+        let data = status
+            .as_ref()
+            .map_or_else(|| "all data, with all volumes (the cluster does not answer, so their names are unknown)".into(), all_data);
+        left = runs_on(&mut project, status.as_ref())?;
+        left.iter().for_each(|line| out.say(line));
+        if let Some(status) = status.as_ref().filter(|status| status.bucket_lacks_images) {
+            let names: Vec<&str> = status.images.iter().map(|image| image.name.as_str()).collect();
+            out.say(format!(
+                "warning: the bucket may lack these images and files, so a restore needs their sources: {}",
+                plain(&names.join(", "))
+            ));
+            out.say("`disco status` says why they are not stored yet");
+        }
+        let question = format!("Destroy cluster `{name}` in {}, every instance and {data}?", context.folder.display());
+        if !ask(out, yes, &question).await? {
+            return Err(Failure::negative("nothing was destroyed"));
+        }
+    }
+    let ops = Ops::new(project, yes);
+    if name.is_some() {
+        let mut project = ops.project().await;
+        project.kind()?.check_is_visible(&mut project).await?;
+        drop(project);
+        run_hook(&context, &ops).await?;
+    }
+    left.extend(steps::destroy(&mut *ops.project().await).await?);
+    let project = ops.into_project();
+    let progress = project.progress;
+    project.remove()?;
+    if let Some(Err(failure)) = unit.as_deref().map(crate::commands::projects::everyday::autostart::remove) {
+        out.say(format!("warning: {}", failure.in_one_line()));
+    }
+    let Some(name) = name else { return Ok(Exit::Done) };
+    if left.is_empty() {
+        progress.line(format!("cluster {name} is destroyed"));
+    } else {
+        left.iter().for_each(|line| progress.line(line));
+        progress.line(format!("`disco` has ended the machines of this folder, and removed cluster {name} from the folder"));
+    }
+    Ok(Exit::Done)
+}
+
+/// Returns one message for each node that `disco destroy` cannot shut down.
+fn runs_on(project: &mut Project, status: Option<&v1::Status>) -> Result<Vec<String>, Failure> {
+    let (kind, mut left) = (project.kind()?, Vec::new());
+    let may_run = |node: &&v1::Node| !["left", "lost"].contains(&node.state.as_str());
+    for node in status.into_iter().flat_map(|status| &status.nodes).filter(may_run) {
+        if !kind.ends(&project.context, node)? {
+            left.push(format!("node {} at {} keeps running: it was not installed from this folder", node.name, node.address));
+        }
+    }
+    Ok(left)
+}
+
+/// Describes the data that will be deleted, for the confirmation question. The user must see the names of the volumes.
+fn all_data(status: &v1::Status) -> String {
+    // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). `disco destroy` does not delete such folders.
+    let volumes = status.volumes.iter().filter(|volume| !volume.name.starts_with('/'));
+    let disks = status.given_up_volumes.iter().filter(|old| old.disk.is_some());
+    let disks = disks.map(|old| format!("{} on {} (given up)", volumes::numbered(old), volumes::place_of(old, status)));
+    let named: Vec<String> = volumes.map(|volume| volumes::sentence(volume, status)).chain(disks).collect();
+    if named.is_empty() { "all data".into() } else { format!("all data: {}", named.join(", ")) }
+}
+
+/// Calls the `destroy(cluster)` hook in client.js, if there is one. The hook runs before `disco` terminates any machine, so that after a
+/// failure of the hook, the next `disco destroy` can call it again.
+async fn run_hook(context: &Context, ops: &Ops) -> Result<(), Failure> {
+    if !Script::is_there(context) {
+        return Ok(());
+    }
+    let hint = "correct it, or rename client.js to destroy the cluster without its hook";
+    let mut script = Script::load(context, ops).await.map_err(|f| f.hint(hint))?;
+    if !script.has("destroy") {
+        return Ok(());
+    }
+    script.init(ops).await.map_err(|f| f.hint(hint))?;
+    script.call("destroy", ops).await.map_err(|f| f.hint(hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_question_names_the_volumes_that_are_deleted() {
+        let volume = |name: &str, used_by: &[&str]| v1::Volume {
+            name: name.into(),
+            node: "n1".into(),
+            used_by: used_by.iter().map(|name| (*name).to_owned()).collect(),
+            ..Default::default()
+        };
+        let mut status = v1::Status::default();
+        assert_eq!(all_data(&status), "all data");
+        status.volumes = vec![volume("/mnt/photos", &["web"]), volume("data", &["db"]), volume("old", &[])];
+        assert_eq!(all_data(&status), "all data: volume data on n1 (used by db), volume old on n1 (not used)");
+    }
+}

@@ -1,0 +1,117 @@
+//! Serves `grpc.health.v1` for `disco metrics --health`. A health check with an empty service name asks about the whole cluster. A check
+//! with any other name asks about the service that has this name.
+
+use super::status::healthy;
+use crate::{commands::session::ClusterSession, web};
+use async_io::{Async, Timer};
+use futures_lite::{StreamExt as _, future, stream};
+use hyper::{server::conn::http2, service::service_fn};
+use proto::{
+    HyperIo, SmolTimer, Spawner,
+    health::{
+        HealthCheckRequest, HealthCheckResponse,
+        health_check_response::ServingStatus,
+        health_server::{Health, HealthServer},
+    },
+    v1, with_timeout,
+};
+use smol::lock::Mutex;
+use std::{
+    net::TcpListener,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tonic::{Request, Response, Status, codegen::Service as _};
+
+/// How often to read the cluster's status. Callers get the newest result at once, so more callers do not put more load on the cluster.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CONNECTIONS_MAX: usize = 64;
+const STREAMS_MAX: u32 = 64;
+const REQUEST_BYTES_MAX: usize = 1024;
+/// How long a new connection may take to send its first request. This is also the interval between keep-alive pings.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// The newest status. `None`: no leader has answered.
+#[derive(Clone)]
+struct Newest(Arc<Mutex<Option<v1::Status>>>);
+
+/// Serves until the process ends.
+pub async fn serve(listener: Async<TcpListener>, spawner: &Spawner, session: &Mutex<ClusterSession>) {
+    let newest = Newest(Arc::new(Mutex::new(look(session).await)));
+    let server = HealthServer::new(newest.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
+    let mut http = http2::Builder::new(spawner.clone());
+    http.timer(SmolTimer).max_concurrent_streams(STREAMS_MAX).keep_alive_interval(SILENCE_MAX);
+    let answer = |socket| {
+        let has_asked = Arc::new(AtomicBool::new(false));
+        let (server, asked) = (server.clone(), has_asked.clone());
+        let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+            asked.store(true, Relaxed);
+            server.clone().call(request)
+        });
+        let mut connection: future::Boxed<_> = Box::pin(http.serve_connection(HyperIo(socket), service));
+        async move {
+            if with_timeout(SILENCE_MAX, &mut connection).await.is_none() && has_asked.load(Relaxed) {
+                // An error ends only this connection.
+                let _ = connection.await;
+            }
+        }
+    };
+    let looking = async {
+        loop {
+            Timer::after(LOOK_EVERY).await;
+            let status = look(session).await;
+            *newest.0.lock().await = status;
+        }
+    };
+    future::or(web::accept_each(listener, spawner, CONNECTIONS_MAX, answer), looking).await
+}
+
+async fn look(session: &Mutex<ClusterSession>) -> Option<v1::Status> {
+    let mut session = session.lock().await;
+    let status = session.client.status(false).await.ok()?;
+    session.remember(&status).await;
+    Some(status)
+}
+
+impl Newest {
+    async fn of(&self, name: &str) -> ServingStatus {
+        let serving = |is_serving| if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+        match (&*self.0.lock().await, name) {
+            (status, "") => serving(status.as_ref().is_some_and(healthy)),
+            // Tasks keep running when there is no leader, so the service may still work.
+            (None, _) => ServingStatus::Unknown,
+            (Some(status), name) => {
+                let service = status.services.iter().find(|service| service.name == name);
+                service.map_or(ServingStatus::ServiceUnknown, |service| serving(service.healthy > 0))
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Health for Newest {
+    type WatchStream = stream::Boxed<Result<HealthCheckResponse, Status>>;
+
+    async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
+        match self.of(&request.get_ref().service).await {
+            ServingStatus::ServiceUnknown => Err(Status::not_found("the cluster has no such service")),
+            status => Ok(Response::new(HealthCheckResponse { status: status.into() })),
+        }
+    }
+
+    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let changes = stream::unfold((self.clone(), request.into_inner().service, None), |(newest, name, sent)| async move {
+            loop {
+                let status = newest.of(&name).await;
+                if sent != Some(status) {
+                    return Some((Ok(HealthCheckResponse { status: status.into() }), (newest, name, Some(status))));
+                }
+                Timer::after(LOOK_EVERY).await;
+            }
+        });
+        Ok(Response::new(changes.boxed()))
+    }
+}

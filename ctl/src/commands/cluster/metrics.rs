@@ -1,0 +1,71 @@
+//! `disco metrics`: prints the cluster's metrics once in the Prometheus format, or serves them at an address.
+
+use crate::{
+    commands::session::ClusterSession,
+    render::metrics,
+    terminal::message::{Exit, Failure},
+    web::{self, Answer, Handler, answer, text},
+};
+use hyper::http::StatusCode;
+use proto::Spawner;
+use smol::lock::Mutex;
+use std::{net::SocketAddr, sync::Arc};
+
+const CANNOT: &str = "cannot read the metrics";
+const KIND: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+pub async fn run(
+    mut session: ClusterSession,
+    spawner: &Spawner,
+    listen: Option<SocketAddr>,
+    health: Option<SocketAddr>,
+) -> Result<Exit, Failure> {
+    if session.out.json {
+        let failure = Failure::error("`disco metrics` prints Prometheus text, not JSON");
+        return Err(failure.hint("`disco status --json` and `disco top --json` have the same numbers"));
+    }
+    let (status, usage) = session.look().await.map_err(|error| error.failure(CANNOT))?;
+    if listen.is_none() && health.is_none() {
+        session.out.data(metrics::text(&status, &usage))?;
+        return Ok(Exit::Done);
+    }
+    let open = |address, shown: fn(SocketAddr) -> String| {
+        let listener = web::listen(address)?;
+        session.out.say(format!("{}; Ctrl-C ends this", shown(listener.get_ref().local_addr().unwrap_or(address))));
+        Ok::<_, Failure>(listener)
+    };
+    let listen = listen.map(|address| open(address, |at| format!("the metrics are at http://{at}/metrics"))).transpose()?;
+    let health = health.map(|address| open(address, |at| format!("grpc.health.v1 is at {at}"))).transpose()?;
+    let site = Arc::new(Metrics(Mutex::new(session)));
+    let metrics = async {
+        if let Some(listener) = listen {
+            web::serve(listener, spawner, site.clone()).await;
+        }
+    };
+    let health = async {
+        if let Some(listener) = health {
+            super::health::serve(listener, spawner, &site.0).await;
+        }
+    };
+    futures_lite::future::zip(metrics, health).await;
+    Ok(Exit::Done)
+}
+
+/// Answers one request after the other, because each answer makes the cluster query all its nodes.
+struct Metrics(Mutex<ClusterSession>);
+
+impl Handler for Metrics {
+    async fn answer(&self, path: &str, _: &str) -> Answer {
+        if path != "/metrics" {
+            return text(StatusCode::NOT_FOUND, "the metrics are at /metrics\n");
+        }
+        let mut session = self.0.lock().await;
+        match session.look().await {
+            Ok((status, usage)) => answer(StatusCode::OK, KIND, metrics::text(&status, &usage)),
+            Err(error) => {
+                session.out.say(format!("warning: {}", error.failure(CANNOT).in_one_line()));
+                answer(StatusCode::OK, KIND, metrics::DOWN)
+            }
+        }
+    }
+}

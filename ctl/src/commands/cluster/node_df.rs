@@ -1,0 +1,106 @@
+//! `disco node df`: what takes the disks of nodes.
+
+use crate::{
+    commands::session::ClusterSession,
+    terminal::{
+        message::{Exit, Failure},
+        table::Table,
+    },
+};
+use disco_model::base::units::size;
+use proto::v1;
+use serde_json::{Value, json};
+use std::cmp::Reverse;
+
+pub(super) const WHAT: &str = "cannot show what takes the disk";
+
+/// One thing on a node's disk, under the name that other commands take.
+struct Item {
+    kind: String,
+    name: String,
+    bytes: u64,
+    files: Option<u64>,
+    /// The command that frees it.
+    remedy: String,
+}
+
+pub(in crate::commands) async fn show(mut session: ClusterSession, status: &v1::Status, nodes: &[v1::Node]) -> Result<Exit, Failure> {
+    let (mut table, mut list, mut silent) = (Table::new(&["NODE", "KIND", "NAME", "SIZE", "FILES", "TO FREE IT"]), Vec::new(), Vec::new());
+    for node in nodes {
+        let reply = if node.state == "lost" { None } else { session.client.disk_use(&node.id).await.ok() };
+        let Some(reply) = reply.filter(|reply| reply.disk > 0) else {
+            silent.push(node.name.as_str());
+            continue;
+        };
+        let items = items(status, &reply);
+        for item in &items {
+            let files = item.files.map(|files| files.to_string()).unwrap_or_default();
+            table.row(&[&node.name, &item.kind, &item.name, &size(item.bytes), &files, &item.remedy]);
+        }
+        table.row(&[&node.name, "free", "", &size(reply.disk_free), "", &format!("(of {})", size(reply.disk))]);
+        let items = Vec::from_iter(
+            items.iter().map(|item| json!({ "kind": item.kind, "name": item.name, "bytes": item.bytes, "files": item.files })),
+        );
+        list.push(json!({ "node": node.id, "name": node.name, "disk": reply.disk, "disk_free": reply.disk_free, "items": items }));
+    }
+    if session.out.json {
+        session.out.document(&Value::from(list))?;
+    } else if !list.is_empty() {
+        session.out.data(table.render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()))?;
+    }
+    match silent[..] {
+        [] => Ok(Exit::Done),
+        _ => Err(Failure::negative(format!("{WHAT} of {}", silent.join(", ")))
+            .because("the node does not answer, or runs an earlier release")
+            .hint("`disco status` shows lost nodes, and `disco upgrade` renews the others")),
+    }
+}
+
+/// The largest first, and last what does not belong to Disco.
+fn items(status: &v1::Status, reply: &v1::MachineReply) -> Vec<Item> {
+    let mut items: Vec<Item> = reply.disk_use.iter().map(|used| item(status, used)).collect();
+    items.sort_by_key(|item| Reverse(item.bytes));
+    let rest = reply
+        .disk
+        .saturating_sub(reply.disk_free)
+        .saturating_sub(items.iter().filter(|item| item.kind != "disk").map(|item| item.bytes).sum());
+    items.push(Item {
+        kind: "other".into(),
+        name: String::new(),
+        bytes: rest,
+        files: None,
+        remedy: "`du -xh /` on the node shows it".into(),
+    });
+    items
+}
+
+fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
+    let number = used.name.rsplit('.').next().and_then(|number| number.parse::<u64>().ok());
+    let (name, remedy) = match used.kind.as_str() {
+        "volume" => {
+            let find = |volumes: &'_ [v1::Volume]| volumes.iter().find(|volume| Some(volume.number) == number).map(|one| one.name.clone());
+            match (find(&status.volumes), find(&status.given_up_volumes).zip(number)) {
+                (Some(name), _) => (name.clone(), format!("let its service delete data, or `disco volume move {name} NODE`")),
+                (_, Some((name, number))) => (
+                    format!("{name}.{number}"),
+                    format!("`disco volume rm {name}.{number}` deletes it for good, with any write that {name} lacks"),
+                ),
+                _ => (used.name.clone(), String::new()),
+            }
+        }
+        "copies" => {
+            let mut volumes = status.volumes.iter().chain(&status.left_copies);
+            let volume = volumes.find(|volume| volume.copies.iter().any(|copies| Some(copies.repository) == number));
+            (volume.map_or_else(|| used.name.clone(), |volume| volume.name.clone()), "the oldest go when room is short".into())
+        }
+        "container" => {
+            let service = used.name.rsplit_once('.').map_or("", |(service, _)| service);
+            (used.name.clone(), format!("delete files with `disco exec`, or `disco service rm {service}`"))
+        }
+        "folder" => (used.name.clone(), "let its service delete data".into()),
+        "disk" => (used.name.clone(), "another disk: `du -xh` on the node shows what takes it".into()),
+        "images" => (used.name.clone(), "unused ones go when room is short; `disco image rm`".into()),
+        _ => (used.name.clone(), String::new()),
+    };
+    Item { kind: used.kind.clone(), name, bytes: used.bytes, files: Some(used.files), remedy }
+}

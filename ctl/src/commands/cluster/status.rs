@@ -1,0 +1,201 @@
+//! `disco status`: shows the cluster on one screen.
+
+use crate::{
+    cluster::{
+        client::{Client, mismatched},
+        watcher::Watcher,
+    },
+    commands::session::ClusterSession,
+    render::{json, public::Public, status as screen},
+    terminal::{
+        live::frame,
+        message::{Exit, Failure},
+        out::{Out, now_ms},
+        text::Paint,
+    },
+};
+use proto::{
+    Spawner,
+    v1::{self, read_reply, read_request},
+    wire::traffic::{Counts, Traffic},
+};
+use serde_json::Value;
+use std::{
+    collections::BTreeMap,
+    io::IsTerminal as _,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+const CANNOT: &str = "cannot show the status";
+/// How often to redraw the terminal if nothing changes. This keeps the elapsed times on the screen up to date.
+const REDRAW: Duration = Duration::from_secs(1);
+/// How often to read the request counts of the public services.
+const MEASURE: Duration = Duration::from_secs(2);
+
+pub async fn run(mut session: ClusterSession, spawner: &Spawner, watch: bool, stale: bool) -> Result<Exit, Failure> {
+    if watch {
+        return follow(session, spawner, stale).await;
+    }
+    let status = session.client.status(stale).await.map_err(|e| e.failure(CANNOT))?;
+    session.remember(&status).await;
+    let public = public(&mut session, &status).await;
+    if session.out.json {
+        session.out.document(&to_json(&status, &public))?;
+    } else {
+        let logs = crate::commands::projects::deploy::command::logs_of_failed(&mut session.client, &status).await;
+        session.out.data(to_text(&status, &public, session.out.paint) + &logs)?;
+    }
+    Ok(if healthy(&status) { Exit::Done } else { Exit::No })
+}
+
+/// The addresses of the public services. If the nodes do not report the addresses, the result is empty, and the command still shows the
+/// rest of the status.
+pub async fn public(session: &mut ClusterSession, status: &v1::Status) -> Public {
+    if !Public::is_needed(status) {
+        return Public::default();
+    }
+    session.client.usage().await.map(|usage| Public::new(status, &usage)).unwrap_or_default()
+}
+
+fn to_text(status: &v1::Status, public: &Public, paint: Paint) -> String {
+    screen::screen(status, now_ms(), paint) + &public.screen(None, paint)
+}
+
+fn to_json(status: &v1::Status, public: &Public) -> Value {
+    let mut document = json::status(status);
+    document["public"] = public.to_json();
+    document
+}
+
+pub fn healthy(status: &v1::Status) -> bool {
+    // A machine that is being launched, started or ended is not a problem, but the cluster has not reached its desired state yet.
+    let as_wanted = |instance: &v1::Instance| instance.state == instance.desired;
+    status.leader.is_some() && status.problems.is_empty() && status.instances.iter().all(as_wanted)
+}
+
+/// Prints each new status until the user interrupts the command. On a terminal, each status replaces the previous one. In a file or pipe,
+/// each status is appended.
+async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> Result<Exit, Failure> {
+    let mut watcher = Watcher::new(stale, read_request::Query::Status(v1::StatusQuery {}));
+    let terminal = std::io::stdout().is_terminal() && !session.out.json;
+    let visitors = Visitors::default();
+    // The session's client is busy waiting for changes, so the measurements need a second client.
+    let client = Client::open(&session.context, spawner)?;
+    let measuring = async {
+        if terminal {
+            visitors.measure(client).await;
+        }
+        std::future::pending().await
+    };
+    let mut shown = Shown { out: session.out, terminal, last: None, public: Public::default(), visitors: &visitors };
+    let showing = async {
+        loop {
+            match shown.until(watcher.next(&mut session.client, session.out)).await? {
+                Ok(read_reply::Result::Status(status)) if shown.last.as_ref() == Some(&status) => {}
+                Ok(read_reply::Result::Status(status)) => {
+                    session.remember(&status).await;
+                    shown.public = public(&mut session, &status).await;
+                    visitors.are_expected.store(Public::is_needed(&status), Relaxed);
+                    shown.last = Some(status);
+                    shown.draw()?;
+                }
+                Ok(_) => return Err(mismatched().failure(CANNOT)),
+                Err(error) => return Err(error.failure(CANNOT)),
+            }
+        }
+    };
+    futures_lite::future::or(showing, measuring).await
+}
+
+/// How many requests the public services received in the last few seconds.
+#[derive(Default)]
+struct Visitors {
+    /// Whether there are public services.
+    are_expected: AtomicBool,
+    traffic: Mutex<Option<BTreeMap<String, Traffic>>>,
+}
+
+impl Visitors {
+    async fn measure(&self, mut client: Client) {
+        let mut before: Option<Counts> = None;
+        loop {
+            async_io::Timer::after(MEASURE).await;
+            if !self.are_expected.load(Relaxed) {
+                continue;
+            }
+            // If the request fails, keep showing the previous numbers.
+            let Ok(usage) = client.usage().await else { continue };
+            let now = Counts::of(&usage);
+            if let Some(before) = &before {
+                *self.traffic() = Some(now.since(before, None));
+            }
+            before = Some(now);
+        }
+    }
+
+    fn traffic(&self) -> MutexGuard<'_, Option<BTreeMap<String, Traffic>>> {
+        self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The last status, and how to print it.
+struct Shown<'a> {
+    out: Out,
+    terminal: bool,
+    last: Option<v1::Status>,
+    public: Public,
+    visitors: &'a Visitors,
+}
+
+impl Shown<'_> {
+    /// Waits for `news`, and redraws the terminal meanwhile. The request in `news` keeps running across redraws. If each redraw restarted
+    /// the request, an attempt to reach an unresponsive address would never time out, and the client would never try the next address.
+    async fn until<T>(&self, news: impl Future<Output = T>) -> Result<T, Failure> {
+        let mut news = std::pin::pin!(news);
+        loop {
+            let redraw = async {
+                if !self.terminal {
+                    std::future::pending::<()>().await;
+                }
+                async_io::Timer::after(REDRAW).await;
+                None
+            };
+            match futures_lite::future::or(async { Some(news.as_mut().await) }, redraw).await {
+                Some(news) => return Ok(news),
+                None => self.draw()?,
+            }
+        }
+    }
+
+    fn draw(&self) -> Result<(), Failure> {
+        let Some(status) = &self.last else { return Ok(()) };
+        if self.out.json {
+            return self.out.line(&to_json(status, &self.public));
+        }
+        let mut blocks = screen::blocks(status, now_ms(), self.out.paint);
+        blocks.push(self.public.screen(self.visitors.traffic().as_ref(), self.out.paint));
+        self.out.data(if self.terminal { frame(blocks, &screen::EXPENDABLE) } else { blocks.concat() + "\n" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_takes_longer_than_a_redraw_is_not_repeated() {
+        let (out, visitors) = (Out { json: false, paint: Paint::off() }, Visitors::default());
+        let shown = Shown { out, terminal: true, last: None, public: Public::default(), visitors: &visitors };
+        let mut looks = 0;
+        // This future is ready at its second poll. If `until` dropped this future after the first poll, there would be no answer.
+        let slow = std::future::poll_fn(|_| {
+            looks += 1;
+            if looks == 2 { std::task::Poll::Ready(7) } else { std::task::Poll::Pending }
+        });
+        assert_eq!(async_io::block_on(shown.until(slow)).unwrap(), 7);
+    }
+}

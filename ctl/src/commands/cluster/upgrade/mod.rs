@@ -1,0 +1,250 @@
+//! `disco upgrade`: replaces the program of the nodes (`discod`), one node after the other.
+//!
+//! Workers come first and the leader last. Each node runs the new program on trial, and this command confirms to the node that the program
+//! works. Without a confirmation the node returns to its old program by itself (`node.rs`). In that case the upgrade stops, and all other
+//! nodes keep their current program. After an interruption, run the command again to resume.
+//!
+//! On machines where Disco is installed as a system service, the runner (the process that runs the tasks) belongs to root. The runner's
+//! program is replaced at the end (`runner.rs`). The nodes renew their other processes themselves (`residents.rs`).
+
+pub(in crate::commands) mod node;
+mod residents;
+mod runner;
+
+use crate::{
+    args::table::Upgrade,
+    cluster::client::CallError,
+    commands::session::ClusterSession,
+    folder::{
+        programs::{Places, Program},
+        setup,
+    },
+    provider::site_of,
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+        prompt::ask,
+    },
+};
+use disco_model::cluster::node::UNREACHABLE;
+use node::{Target, end_trial, look, replace};
+use proto::v1::{self, write_request::Op};
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+use tonic::Code;
+
+const WHAT: &str = "cannot upgrade the cluster";
+/// How long it takes, at most, until every reachable node has told the leader which build it runs.
+const REPORTED_WITHIN: Duration = Duration::from_secs(5);
+
+/// A node, and the program that it must run.
+struct Step {
+    node: v1::Node,
+    target: Target,
+}
+
+pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Failure> {
+    let status = session.client.status(false).await.map_err(|e| e.failure(WHAT))?;
+    session.remember(&status).await;
+    let progress = Progress::new(session.out);
+    let mut programs = Programs::new(&session, &wish);
+    let (mut steps, mut seen) = (Vec::new(), Vec::new());
+    // A node that does not accept connections must not block the upgrade of the others. Such a node might run an older release that cannot
+    // connect to a manager to receive the upgrade's requests.
+    let mut skipped = Vec::new();
+    let mut skip = |node: &v1::Node, failure: Failure| {
+        progress.line(failure.in_one_line());
+        skipped.push(node.name.clone());
+    };
+    for node in in_order(&status) {
+        match look(&mut session.client, node, "").await {
+            Ok(runs) => seen.push((node, runs)),
+            Err(failure) if node.cannot_be_called => skip(node, failure),
+            Err(failure) => return Err(failure),
+        }
+    }
+    // Begin with a node that is on trial: its trial may end at any moment, and then the node restarts. The upgrade must not have another
+    // node down at that time.
+    seen.sort_by_key(|(_, runs)| !runs.on_trial);
+    let mut ended = 0;
+    let mut reached: Vec<(&v1::Node, bool)> = seen.iter().map(|(node, runs)| (*node, runs.is_renewing.is_some())).collect();
+    let mut wanted = Vec::new();
+    let befores: Vec<String> = seen.iter().map(|(_, runs)| runs.before.clone()).collect();
+    for (node, runs) in seen {
+        let target = match wish.back {
+            // An interrupted upgrade has left this node on trial.
+            true if runs.on_trial => {
+                end_trial(&mut session.client, &progress, node, &runs.sha256).await?;
+                ended += 1;
+                continue;
+            }
+            // An earlier upgrade stopped halfway, before it reached this node. The node still runs the old program, which the other nodes
+            // are now going back to.
+            true if befores.contains(&runs.sha256) => {
+                progress.line(format!("{} already runs the previous program", node.name));
+                wanted.push(runner::Wanted { node: node.clone(), sha256: runs.sha256, program: None });
+                continue;
+            }
+            true if runs.before.is_empty() => {
+                progress.line(format!("{} has no previous program to return to", node.name));
+                continue;
+            }
+            true => Target { sha256: runs.before, program: None, returns: true },
+            false => {
+                let program = programs.find(&runs.arch)?;
+                Target { sha256: program.sha256.clone(), program: Some(program), returns: false }
+            }
+        };
+        wanted.push(runner::Wanted { node: node.clone(), sha256: target.sha256.clone(), program: target.program.clone() });
+        match target.sha256 == runs.sha256 && !runs.on_trial {
+            true => progress.line(format!("{} already runs that program", node.name)),
+            false => steps.push(Step { node: node.clone(), target }),
+        }
+    }
+    let within = Duration::from_millis(wish.within_ms);
+    let mut not_compared = None;
+    let mut done = 0;
+    for step in &steps {
+        match replace(&mut session.client, &progress, &step.node, &step.target, within).await {
+            Ok(why) => (not_compared, done) = (why.or(not_compared), done + 1),
+            Err(failure) if step.node.cannot_be_called => skip(&step.node, failure),
+            Err(failure) if done == 0 => return Err(failure.hint("nothing else was changed")),
+            Err(failure) => {
+                return Err(failure.hint(format!(
+                    "{done} of {} nodes run the new program, and can keep it; `disco upgrade --back` returns them to the previous one",
+                    steps.len()
+                )));
+            }
+        }
+    }
+    wanted.retain(|wanted| !skipped.contains(&wanted.node.name));
+    if let Some(why) = not_compared {
+        progress.line(format!("the managers' states were not compared, because the previous release cannot do that ({why})"));
+    }
+    if !wish.back {
+        programs.tell_launches(&mut session).await?;
+    }
+    runner::renew(&mut session, &progress, wanted).await?;
+    reached.retain(|(node, _)| !skipped.contains(&node.name));
+    residents::await_renewal(&mut session.client, &progress, &reached).await;
+    let lost: Vec<&str> = status.nodes.iter().filter(|node| node.state == "lost").map(|node| node.name.as_str()).collect();
+    if !lost.is_empty() {
+        progress.line(format!("not upgraded, because they do not answer: {}; run the same command later", lost.join(", ")));
+    }
+    if !skipped.is_empty() {
+        let failure = Failure::negative(format!("these nodes accept no connections and were not upgraded: {}", skipped.join(", ")));
+        return Err(failure.hint("the other nodes are done; run the same command again, or replace discod there by hand"));
+    }
+    let words = match (done + ended, wish.back) {
+        (0, _) => "every node already has this program".to_owned(),
+        (1, true) => "1 node runs the previous program again".to_owned(),
+        (1, false) => "1 node runs the new program; until the upgrade is finished, you can return with `disco upgrade --back`".to_owned(),
+        (count, true) => format!("{count} nodes run the previous program again"),
+        (count, false) => {
+            format!("{count} nodes run the new program; until the upgrade is finished, you can return with `disco upgrade --back`")
+        }
+    };
+    if !wish.back {
+        name_opened_ports(&mut session).await;
+    }
+    session.changed(&v1::WriteReply::default(), words)
+}
+
+async fn name_opened_ports(session: &mut ClusterSession) {
+    for port in session.client.status(false).await.iter().flat_map(|status| &status.finishing_opens) {
+        let port = crate::terminal::text::plain(port);
+        session.out.say(format!("warning: with this upgrade, {port} becomes reachable at all addresses of the nodes, over IPv4 and IPv6"));
+    }
+}
+
+/// `disco upgrade --finish`: lets the cluster use features that only the new release understands.
+pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Failure> {
+    let what = "cannot finish the upgrade";
+    name_opened_ports(&mut session).await;
+    if !ask(session.out, yes, "After this, no node can return to the previous release. Finish the upgrade?").await? {
+        return Err(Failure::negative("nothing was changed"));
+    }
+    let began = Instant::now();
+    let reply = loop {
+        match session.client.write(Op::UpgradeFinish(v1::UpgradeFinish {})).await {
+            // Right after an upgrade the leader may not know yet which program the last node runs.
+            Err(CallError::Refused { code: Code::FailedPrecondition, .. }) if began.elapsed() < REPORTED_WITHIN => {
+                async_io::Timer::after(Duration::from_millis(500)).await;
+            }
+            answered => break answered.map_err(|e| e.failure(what))?,
+        }
+    };
+    session.changed(&reply, "the upgrade is finished")
+}
+
+/// The nodes that can be upgraded now: workers, then managers, then the leader.
+fn in_order(status: &v1::Status) -> Vec<&v1::Node> {
+    let mut nodes: Vec<&v1::Node> =
+        status.nodes.iter().filter(|node| ["ready", "draining", UNREACHABLE].contains(&node.state.as_str())).collect();
+    nodes.sort_by_key(|node| (node.leader, node.role == "manager"));
+    nodes
+}
+
+/// The new program for each architecture. Each file is read only once.
+struct Programs {
+    places: Places,
+    found: BTreeMap<String, Rc<Program>>,
+}
+
+impl Programs {
+    fn new(session: &ClusterSession, wish: &Upgrade) -> Programs {
+        let files: Vec<PathBuf> = wish.binaries.iter().map(PathBuf::from).collect();
+        let places = if files.is_empty() { session.context.places() } else { Places { files, ..Places::default() } };
+        Programs { places, found: BTreeMap::new() }
+    }
+
+    fn find(&mut self, arch: &str) -> Result<Rc<Program>, Failure> {
+        if let Some(program) = self.found.get(arch) {
+            return Ok(program.clone());
+        }
+        let program = Rc::new(self.places.find(arch)?);
+        self.found.insert(arch.to_owned(), program.clone());
+        Ok(program)
+    }
+
+    /// Changes the launch parameters, so that future machines fetch the new program, too.
+    async fn tell_launches(&self, session: &mut ClusterSession) -> Result<(), Failure> {
+        let Some(cluster) = session.context.own_cluster()?.filter(|_| session.context.socket.is_none()) else { return Ok(()) };
+        let programs: Vec<(String, String)> = self.found.iter().map(|(arch, program)| (arch.clone(), program.sha256.clone())).collect();
+        let Some(launch) = site_of(&cluster.provider)?.launches_with(&session.context, &programs)? else { return Ok(()) };
+        let configure = v1::ConfigureRequest { launch: setup::added_to(&session.context, launch)?, ..Default::default() };
+        let answer = session.client.write(Op::Configure(configure)).await;
+        answer.map(drop).map_err(|e| e.failure("new machines would still get the previous program"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_leader_is_upgraded_last_and_absent_nodes_are_skipped() {
+        let node = |name: &str, role: &str, state: &str, leader| v1::Node {
+            name: name.into(),
+            role: role.into(),
+            state: state.into(),
+            leader,
+            ..Default::default()
+        };
+        let nodes = vec![
+            node("n1", "manager", "ready", true),
+            node("n2", "manager", "ready", false),
+            node("n3", "manager", "lost", false),
+            node("n4", "worker", "draining", false),
+            node("n5", "worker", "joining", false),
+            node("n6", "worker", UNREACHABLE, false),
+        ];
+        let status = v1::Status { nodes, ..Default::default() };
+        let order: Vec<&str> = in_order(&status).iter().map(|node| node.name.as_str()).collect();
+        assert_eq!(order, ["n4", "n6", "n2", "n1"]);
+    }
+}

@@ -1,0 +1,239 @@
+//! `disco init --image`: writes what lets nodes form a cluster and run this folder's project, without any further command.
+
+mod oci;
+mod project;
+
+use crate::{
+    args::{Global, table::NodeImage},
+    cluster::{access::Access, identity::own_name},
+    folder::{
+        context::{ClusterFile, Context, Identity, read_small},
+        files::replace_file,
+        guard::IMAGE,
+        modules::Modules,
+    },
+    terminal::{
+        message::{Exit, Failure},
+        out::{Out, now_ms},
+    },
+};
+use disco_model::{
+    base::ids::ClusterId,
+    cluster::seeds,
+    machines::node_image::{LABEL, OWN, PROJECT, VOLUNTEER, VOLUNTEER_TOKEN},
+};
+use disco_pki::{Authority, ImageFiles, JoinToken, PkiError, ca_digest, pem, random_bytes};
+use disco_provider::unit::{DATA_DIR, Table};
+use project::Rehearsed;
+use proto::v1;
+use std::{
+    error::Error,
+    fs::{self, DirBuilder},
+    os::unix::fs::DirBuilderExt as _,
+    path::Path,
+};
+
+const CONFIG: &str = "disco.toml";
+const SET_SEEDS: &str = "give `new Cluster` in cluster.js the option `seeds`, or set `seeds` in image/disco.toml";
+
+/// The configuration that `disco init --image` writes to `image/`, beside the CA and the token.
+const IMAGE_TOML: &str = "\
+# Copy this folder into the machine image as /etc/disco, and start `discod --config /etc/disco/disco.toml` at boot.
+data_dir = \"/var/lib/disco\"
+image = \".\"
+originate = true
+# Where the machines find each other: addresses, names, or https://... of a list.
+seeds = []
+";
+
+pub async fn run(global: &Global, out: Out, wish: &NodeImage) -> Result<Exit, Failure> {
+    let context = Context::new(global)?;
+    let own = context.folder.join(IMAGE);
+    if wish.names_provider {
+        out.say("warning: --provider has no effect with --image: you start the machines of an image yourself");
+    }
+    let is_plain = !wish.volunteer && !wish.oci && wish.architecture.is_none();
+    if is_plain && !Modules::are_there(&context) {
+        create(&own)?;
+        out.say(format!(
+            "wrote ca.crt, ca.key, token and disco.toml in {}; keep ca.key secret: anybody who has it can sign certificates of the cluster",
+            own.display()
+        ));
+        out.say("there is no cluster.js, so the image carries no services; `disco init compose.yaml` writes one for a Compose file");
+        out.say("next: set `seeds` in disco.toml, and copy the folder into the machine image");
+        return Ok(Exit::Done);
+    }
+    let architecture = wish.architecture.as_deref().unwrap_or(std::env::consts::ARCH);
+    let program = wish.oci.then(|| context.places().locate(architecture)).transpose()?;
+    let kind = if wish.volunteer { VOLUNTEER } else { IMAGE };
+    let folder = context.folder.join(kind);
+    if wish.volunteer {
+        write_for_volunteers(&own, &folder)?;
+        out.say(format!("wrote {}; whoever has it can add workers, and read the images and secrets of their tasks", folder.display()));
+        out.say(format!("a service stays off these nodes if it asks for the label {LABEL}={OWN}"));
+    } else {
+        write_with_project(&context, out, &own, architecture).await?;
+        out.say(format!("wrote {}; keep it secret: whoever has it controls the cluster", own.display()));
+    }
+    let config = read_config(&own)?;
+    match (program, seeds_in(&config).is_empty()) {
+        (None, true) => out.say(format!("next: {SET_SEEDS}, and run this again")),
+        (None, false) => out.say("next: copy the folder into the machine image as /etc/disco"),
+        (Some(_), true) => return Err(Failure::negative("the nodes of this image would not find each other").hint(SET_SEEDS)),
+        (Some(program), false) => {
+            let cluster = config.get("cluster_name").and_then(|name| name.as_str()).unwrap_or_default();
+            let tag = oci::tag(cluster, if wish.volunteer { VOLUNTEER } else { "node" });
+            let archive = context.file(&format!("{kind}.tar"));
+            context.make_disco()?;
+            oci::write(&archive, &tag, &program, architecture, &folder).map_err(unwritable(&archive))?;
+            out.say(format!("next: `docker load -i {}` gives you the image {tag}", archive.display()));
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// Makes the folder, with a new CA and its token.
+fn create(folder: &Path) -> Result<(), Failure> {
+    let made = DirBuilder::new().mode(0o700).create(folder);
+    made.map_err(|e| Failure::negative(format!("cannot make the folder {}", folder.display())).caused_by(&e))?;
+    let authority = Authority::create(ClusterId(u64::from_be_bytes(random_bytes())), now_ms());
+    ImageFiles::new(folder).write(&authority.key(), authority.certificate(), &new_token(&authority)).map_err(unwritable(folder))?;
+    hide_from_git(folder)?;
+    write(&folder.join(CONFIG), IMAGE_TOML, 0o644)
+}
+
+/// A cluster.js that was written by hand has no .gitignore beside it.
+fn hide_from_git(folder: &Path) -> Result<(), Failure> {
+    write(&folder.join(".gitignore"), "*\n", 0o644)
+}
+
+fn new_token(authority: &Authority) -> String {
+    JoinToken::new(ca_digest(authority.certificate()), format!("i{}", hex::encode(random_bytes::<20>()))).to_string()
+}
+
+/// Keeps the keys and the settings of an earlier call, so that nodes of both images form one cluster.
+async fn write_with_project(context: &Context, out: Out, folder: &Path, architecture: &str) -> Result<(), Failure> {
+    let before = read_config(folder)?;
+    let rehearsed = Rehearsed::of(context, out, before.get("cluster_name").and_then(|name| name.as_str()).unwrap_or("disco")).await?;
+    if folder.exists() {
+        out.say("the image keeps its keys; a cluster that exists takes changes of the project only from `disco apply`");
+    } else {
+        create(folder)?;
+    }
+    let foreign =
+        |e: &dyn Error| Failure::negative(format!("{} is not the folder of an image", folder.display())).caused_by(e).hint("rename it");
+    let (key, certificate, _) = ImageFiles::new(folder).read().map_err(|e| foreign(&e))?;
+    let authority = Authority::open(&key, &certificate).map_err(|e| foreign(&e))?;
+    let mut config = read_config(folder)?;
+    config.insert("cluster_name".into(), rehearsed.name.clone().into());
+    config.extend(rehearsed.seeds().map(|at| ("seeds".to_owned(), vec![at].into())));
+    config.entry("on_stop").or_insert("leave".into());
+    if config != before {
+        write(&folder.join(CONFIG), &config.to_string(), 0o644)?;
+    }
+    if !folder.join(VOLUNTEER_TOKEN).exists() {
+        write(&folder.join(VOLUNTEER_TOKEN), &new_token(&authority), 0o600)?;
+    }
+    let admin = connect(context, out, &authority, &rehearsed.name, seeds_in(&config))?;
+    context.make_disco()?;
+    hide_from_git(&context.disco())?;
+    rehearsed.pack(context, out, &folder.join(PROJECT), architecture, admin).await
+}
+
+/// Gives this folder a certificate of the future cluster. Returns the request with which the first leader lists it.
+fn connect(
+    context: &Context,
+    out: Out,
+    authority: &Authority,
+    name: &str,
+    seeds: Vec<String>,
+) -> Result<Option<v1::IssueAdminRequest>, Failure> {
+    let cluster = ClusterFile { id: authority.cluster().to_string(), name: name.to_owned(), provider: String::new() };
+    let broken = |e: PkiError| Failure::error("cannot make this folder's certificate").caused_by(&e);
+    let key = match (context.cluster()?, context.key()?) {
+        (Some(other), _) if other.id != cluster.id => {
+            out.say(format!("warning: the image forms a new cluster, and this folder stays connected to its cluster `{}`", other.name));
+            return Ok(None);
+        }
+        (Some(_), Some(key)) => {
+            context.write_seeds(&seeds)?;
+            pem::key_from_pem(key.as_bytes(), "key in admin.key").map_err(broken)?
+        }
+        _ => {
+            let key = disco_pki::new_key();
+            let certificate = disco_pki::public_key(&key).and_then(|public| authority.sign_admin(&public, now_ms())).map_err(broken)?;
+            let identity = Identity {
+                ca_pem: pem::certificate_to_pem(authority.certificate()),
+                certificate_pem: pem::certificate_to_pem(&certificate),
+                key_pem: pem::key_to_pem(&key),
+                managers: Vec::new(),
+                is_upgraded: true,
+            };
+            Access::new(cluster, Vec::new(), identity).with_seeds(seeds).write(context)?;
+            context.write_upgraded()?;
+            key
+        }
+    };
+    Ok(Some(v1::IssueAdminRequest { csr: disco_pki::new_csr(&key).map_err(broken)?, name: own_name(), ..Default::default() }))
+}
+
+fn write_for_volunteers(own: &Path, folder: &Path) -> Result<(), Failure> {
+    let missing = || {
+        Failure::negative("there is no image whose cluster volunteers could join").hint("run `disco init --image` beside cluster.js first")
+    };
+    let token = read_small(&own.join(VOLUNTEER_TOKEN))?.ok_or_else(missing)?;
+    if folder.exists() && !folder.join(CONFIG).exists() {
+        return Err(Failure::negative(format!("{} is not the folder of an image", folder.display())).hint("rename it"));
+    }
+    let mut config = read_config(folder)?;
+    config.insert("seeds".into(), seeds_in(&read_config(own)?).into());
+    config.insert("token".into(), token.trim().into());
+    config.entry("data_dir").or_insert(DATA_DIR.into());
+    config.entry("on_stop").or_insert("leave".into());
+    fs::create_dir_all(folder).map_err(unwritable(folder))?;
+    hide_from_git(folder)?;
+    write(&folder.join(CONFIG), &config.to_string(), 0o644)
+}
+
+/// Empty if there is no such file.
+fn read_config(folder: &Path) -> Result<Table, Failure> {
+    let path = folder.join(CONFIG);
+    read_small(&path)?
+        .unwrap_or_default()
+        .parse::<Table>()
+        .map_err(|e| Failure::negative(format!("cannot read {}", path.display())).caused_by(&e))
+}
+
+fn seeds_in(config: &Table) -> Vec<String> {
+    config.get("seeds").and_then(|list| list.as_array()).into_iter().flatten().filter_map(|seed| seeds::parse(seed.as_str()?)).collect()
+}
+
+fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+    replace_file(path, text.as_bytes(), mode).map_err(unwritable(path))
+}
+
+fn unwritable<E: Error>(path: &Path) -> impl Fn(E) -> Failure {
+    move |error| Failure::error(format!("cannot write {}", path.display())).caused_by(&error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_folder_has_a_ca_and_its_token_and_only_the_owner_can_read_it() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let global = Global { dir: Some(dir.path().to_owned()), ..Global::default() };
+        let out = Out { json: false, paint: crate::terminal::text::Paint::off() };
+        smol::block_on(run(&global, out, &NodeImage::default())).unwrap();
+        let (key, certificate, token) = ImageFiles::new(&dir.path().join("image")).read().unwrap();
+        let authority = Authority::open(&key, &certificate).unwrap();
+        assert_eq!(token.parse::<JoinToken>().unwrap().ca_digest, ca_digest(authority.certificate()));
+        for secret in ["", "ca.key", "token"] {
+            let mode = fs::metadata(dir.path().join("image").join(secret)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o077, 0, "{secret}");
+        }
+        assert!(smol::block_on(run(&global, out, &NodeImage::default())).is_err(), "a second call must not overwrite the files");
+    }
+}

@@ -1,0 +1,142 @@
+//! Packs what `disco apply` would send. There is no leader to ask for a plan, so cluster.js runs on this machine, without `run` and `fetch`.
+
+use super::unwritable;
+use crate::{
+    cluster::{local_files::LocalFiles, local_images},
+    folder::{
+        context::Context,
+        modules::{self, Modules},
+    },
+    terminal::{message::Failure, out::Out, text::plain},
+};
+use disco_core::logic::plan::check_first_project;
+use disco_model::{
+    cluster::settings::BelowMin,
+    machines::node_image::CONTENTS,
+    projects::{project::Project, script::Declaration},
+    volumes::{local_files, local_volumes::Roots},
+};
+use disco_script::{Declared, Home, HostOps, ScriptHost, ScriptOptions};
+use proto::{Message as _, v1};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    path::Path,
+    pin::Pin,
+};
+
+/// The modules, and what they declare in a new cluster.
+pub struct Rehearsed {
+    /// Of the cluster.
+    pub name: String,
+    modules: Modules,
+    declared: Declared,
+}
+
+impl Rehearsed {
+    /// `cluster`: the cluster's name, unless cluster.js gives one.
+    pub async fn of(context: &Context, out: Out, cluster: &str) -> Result<Rehearsed, Failure> {
+        let modules = Modules::collect(context)?;
+        if !modules::project(context)?.is_first() {
+            return Err(Failure::negative("an image carries the first project of its cluster")
+                .hint("remove `export const project` from cluster.js"));
+        }
+        modules.warn(out);
+        modules.check_protections(out, |_| false)?;
+        let mut host = ScriptHost::for_cluster(ScriptOptions {
+            rehearsal: true,
+            environment: Some(Default::default()),
+            home: Some(Home { cluster: cluster.to_owned(), project: String::new() }),
+            ..ScriptOptions::new(disco_script::Modules::Memory(modules.texts.clone()))
+        });
+        let (name, declared) = host.plan(&EmptyCluster).await.map_err(|e| Failure::negative("the script failed").caused_by(&e))?;
+        let rehearsed = Rehearsed { name, modules, declared };
+        rehearsed.warnings().iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+        Ok(rehearsed)
+    }
+
+    pub fn seeds(&self) -> Option<String> {
+        self.declared.declaration.settings.seeds.as_ref().map(|seeds| seeds.at.clone()).filter(|at| !at.is_empty())
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let (declaration, mut all) = (&self.declared.declaration, self.declared.warnings.clone());
+        let names = declaration.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
+        for name in names.cloned().collect::<BTreeSet<_>>().difference(&declaration.local_images()) {
+            all.push(format!("the nodes must fetch {name}: an image carries only archives and builds of this folder"));
+        }
+        if declaration.settings.min_nodes > Some(1) && matches!(declaration.settings.below_min, None | Some(BelowMin::Keep)) {
+            all.push("the services start on the first node; with `below_min: \"stop\"` they wait for `min_nodes`".into());
+        }
+        all
+    }
+
+    /// Replaces `folder` only when all is there.
+    pub async fn pack(
+        self,
+        context: &Context,
+        out: Out,
+        folder: &Path,
+        architecture: &str,
+        admin: Option<v1::IssueAdminRequest>,
+    ) -> Result<(), Failure> {
+        let Rehearsed { mut modules, declared: Declared { declaration, builds, .. }, .. } = self;
+        let new = folder.with_extension("new");
+        let clear = |path: &Path| if path.exists() { fs::remove_dir_all(path) } else { Ok(()) };
+        clear(&new).and_then(|()| fs::create_dir(&new)).map_err(unwritable(&new))?;
+        let mut archives = Vec::new();
+        let mut create = |name: &str| {
+            let path = new.join(archives.len().to_string());
+            archives.push(Project::FIRST.image_name(name));
+            File::create(&path).map_err(unwritable(&path))
+        };
+        let specs = || declaration.services.values();
+        let (written, roots) = (local_files::written(specs()), Roots::new(specs(), &Default::default()));
+        let wanted = |path: String| v1::WantedFiles {
+            written: written.contains(&path) || roots.part_of(&path, false).is_some(),
+            has_volume: false,
+            path,
+        };
+        let planned = v1::PlanReply { local_files: declaration.missing_files().into_iter().map(wanted).collect(), ..Default::default() };
+        let files = LocalFiles::pack(context, out, &planned, &mut modules).await?;
+        check(out, declaration.clone(), &modules)?;
+        for (name, packed) in files.archives() {
+            packed.write(create(&name)?).map_err(unwritable(&new))?;
+        }
+        let plan = v1::PlanReply {
+            local_images: declaration.local_images().into_iter().collect(),
+            builds: builds.into_iter().collect(),
+            architecture: architecture.to_owned(),
+            ..Default::default()
+        };
+        local_images::save(context, out, &modules, &plan, create).await?;
+        let v1::PlanRequest { files, secrets, .. } = modules.request(&Project::FIRST);
+        let carried = v1::CarriedProject { version: Some(v1::Apply { files, secrets, ..Default::default() }), archives, admin };
+        fs::write(new.join(CONTENTS), carried.encode_to_vec()).map_err(unwritable(&new))?;
+        clear(folder).and_then(|()| fs::rename(&new, folder)).map_err(unwritable(folder))
+    }
+}
+
+/// Nobody watches when the first node applies the project, so its mistakes must show now. `modules` name the packed files.
+fn check(out: Out, mut declaration: Declaration, modules: &Modules) -> Result<(), Failure> {
+    let refused = |why: String| Failure::negative("the cluster would refuse this project").because(plain(&why));
+    let (list, secrets) = (local_files::FileList::of(&modules.texts), modules.request(&Project::FIRST).secrets);
+    list.resolve(&mut declaration.services, Some(&Default::default()), &BTreeSet::new()).map_err(|why| refused(why.into()))?;
+    let needed: BTreeSet<&str> = declaration.services.values().flat_map(|spec| spec.secrets()).collect();
+    for name in needed.into_iter().filter(|name| secrets.iter().all(|secret| secret.name != *name)) {
+        out.say(format!("warning: the image lacks the secret `{name}`, so its services wait for `disco secret set {name}`"));
+    }
+    check_first_project(declaration).map_err(refused)?.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+    Ok(())
+}
+
+struct EmptyCluster;
+
+impl HostOps for EmptyCluster {
+    fn call<'a>(&'a self, op: &'a str, _: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+        Box::pin(std::future::ready(Ok(if matches!(op, "cluster.nodes" | "cluster.services") { json!([]) } else { Value::Null })))
+    }
+
+    fn console(&self, _: &str, _: &str) {}
+}

@@ -1,0 +1,209 @@
+//! `disco add COMPOSE_FILE` and `disco init COMPOSE_FILE`: add the services of a Compose file to the cluster.js of an existing or a new
+//! project folder.
+
+use super::init;
+use crate::{
+    args::{Global, table::ComposeFiles},
+    compose::{
+        Stack, is_compose,
+        read_options::{Naming, Reading},
+        script,
+    },
+    folder::{
+        call::{from_project, inside},
+        cluster_js::with_lines,
+        context::Context,
+        files::replace_file,
+        modules::{self, ENTRY},
+    },
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+        text::plain,
+    },
+};
+use std::{fs, path::Path};
+
+/// The first line of the function that declares the services, as it appears in the example files.
+const CONFIGURE: &str = "export function configure(cluster) {\n";
+
+/// A Compose file, and the code that adds its services to cluster.js.
+struct Addition {
+    stack: Stack,
+    /// The identifier under which cluster.js imports the stack.
+    name: String,
+    import: String,
+    /// With `--eject`: the name and text of a new module that declares the services in JavaScript. It is written beside cluster.js.
+    module: Option<(String, String)>,
+}
+
+pub fn run(global: &Global, out: Out, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
+    let context = Context::new(global)?;
+    let path = context.folder.join(ENTRY);
+    let text = fs::read_to_string(&path).map_err(|e| {
+        let failure = Failure::negative(format!("cannot read {}", path.display())).caused_by(&e);
+        failure.hint(format!("`disco init {}` makes a new project folder", plain(&given.first)))
+    })?;
+    let addition = Addition::new(&context, out, given, eject, &text)?;
+    if text.contains(&addition.import) || !eject && modules::is_imported(&text, &addition.stack.file) {
+        return Err(Failure::negative(format!("{ENTRY} has the stack `{}` already", addition.stack.name)));
+    }
+    let call = |cluster: &str| match addition.module {
+        Some(_) => format!("  {}({cluster});", addition.name),
+        None => format!("  {cluster}.stack({});", addition.name),
+    };
+    let changed = with_lines(&text, &addition.import, &call).ok_or_else(|| {
+        let failure = Failure::negative(format!("cannot find the function configure(cluster) in {ENTRY}"));
+        failure.hint(format!("add these lines yourself: `{}` at the top, and `{}` in configure()", addition.import, call("cluster").trim()))
+    })?;
+    if let Some((name, text)) = &addition.module {
+        write_new(&context.folder.join(name), text)?;
+        out.say(format!("wrote {name}"));
+    }
+    replace_file(&path, changed.as_bytes(), 0o644).map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
+    out.say(format!("{ENTRY} now declares the stack `{}`: {}", addition.stack.name, services(&addition.stack)));
+    name_secrets(out, &addition);
+    out.say("next: `disco apply` shows what would change, and asks for confirmation");
+    Ok(Exit::Done)
+}
+
+pub fn init(global: &Global, out: Out, provider: &str, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
+    let (files, next) = init::files(global, provider)?;
+    write_with_stack(global, out, files, next, given, eject)
+}
+
+fn reading(context: &Context, given: &ComposeFiles) -> Result<Reading, Failure> {
+    let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
+    let (merge, env_files) = (given.merge.as_deref().map(paths).transpose()?, paths(&given.env_files)?);
+    Ok(Reading { name: Naming::New, merge, env_files, traefik: true, at_localhost: given.at_localhost, ..Reading::default() })
+}
+
+/// Writes the files of an example, with the services of the Compose file.
+pub fn write_with_stack(
+    global: &Global,
+    out: Out,
+    mut files: Vec<(&str, String)>,
+    next: &str,
+    given: &ComposeFiles,
+    eject: bool,
+) -> Result<Exit, Failure> {
+    let context = Context::new(global)?;
+    // Leave out the example's own service, because the Compose file replaces it.
+    files.retain(|(name, _)| *name != "server.js");
+    let addition = Addition::new(&context, out, given, eject, "")?;
+    for (_, text) in files.iter_mut().filter(|(name, _)| *name == ENTRY) {
+        let head = text.split(CONFIGURE).next().unwrap_or_default().replace("import { server } from \"./server.js\";\n\n", "");
+        let empty = format!("{head}{CONFIGURE}}}\n");
+        *text = match eject {
+            true => format!("{head}{CONFIGURE}{}}}\n", script::declarations(&addition.stack)),
+            false => with_lines(&empty, &addition.import, &|cluster| format!("  {cluster}.stack({});", addition.name)).unwrap_or(empty),
+        };
+    }
+    let done = init::write(global, out, &files, next)?;
+    name_secrets(out, &addition);
+    Ok(done)
+}
+
+impl Addition {
+    /// `text`: the current content of cluster.js.
+    fn new(context: &Context, out: Out, given: &ComposeFiles, eject: bool, text: &str) -> Result<Addition, Failure> {
+        let file = inside(context, &given.first)?;
+        if !eject && !is_compose(&file) {
+            return Err(Failure::negative(format!("cannot use {}", plain(&file))).because("its name must end with .yaml or .yml"));
+        }
+        let reading = reading(context, given)?;
+        let stack = modules::stack(context, &file, &reading)?;
+        if let Some((_, why)) = stack.unprotected.first() {
+            return Err(Failure::negative(format!("cannot use {file}")).because(why.clone()).hint(modules::DO_WITHOUT));
+        }
+        // `disco up` goes on, and says them then.
+        stack.warnings.iter().filter(|_| !given.at_localhost).for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+        let mut name: String = stack.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
+        // Add a prefix if the name begins with a digit, already occurs in cluster.js, or is reserved by JavaScript or Disco.
+        if name.starts_with(|c: char| c.is_ascii_digit()) || text.contains(&name) || !is_free(&name) {
+            name = format!("stack_{name}");
+        }
+        if !eject {
+            let import =
+                format!("import {name} from {} {};", serde_json::Value::from(format!("./{file}")), reading.attributes(&stack.name));
+            return Ok(Addition { stack, name, import, module: None });
+        }
+        let module = format!("{}.js", stack.name);
+        let text = format!(
+            "// The services of {}.\nexport function {name}(cluster) {{\n{}}}\n",
+            file.escape_debug(),
+            script::declarations(&stack)
+        );
+        let import = format!("import {{ {name} }} from \"./{module}\";");
+        Ok(Addition { stack, name, import, module: Some((module, text)) })
+    }
+}
+
+fn is_free(name: &str) -> bool {
+    const OF_DISCO: &str = "cluster init configure project console run fetch every secret delay";
+    const OF_JAVASCRIPT: &str = "arguments await break case catch class const continue debugger default delete do else enum eval export \
+        extends false finally for function if implements import in instanceof interface let new null package private protected public \
+        return static super switch this throw true try typeof undefined var void while with yield";
+    !OF_DISCO.split(' ').chain(OF_JAVASCRIPT.split(' ')).any(|word| word == name)
+}
+
+fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
+    if path.symlink_metadata().is_ok() {
+        return Err(Failure::negative(format!("{} exists already", path.display())).hint("remove or rename it, then run this again"));
+    }
+    fs::write(path, text).map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))
+}
+
+fn services(stack: &Stack) -> String {
+    stack.services.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+/// With `--eject`, prints the names of the secrets, because the user must set them. Without `--eject`, cluster.js imports the Compose file,
+/// and `disco apply` sets the secrets.
+fn name_secrets(out: Out, addition: &Addition) {
+    if addition.module.is_none() {
+        return;
+    }
+    for name in addition.stack.secrets.keys() {
+        out.say(format!("the services need a secret: `disco secret set {name}`"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{folder::modules::Modules, terminal::text::Paint};
+
+    #[test]
+    fn later_commands_read_what_init_has_read_also_in_a_renamed_folder() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| Global { dir: Some(dir.path().join(name)), ..Global::default() };
+        fs::create_dir(dir.path().join("static")).unwrap();
+        for (name, text) in [
+            ("static/compose.yaml", "services: { db: { image: a, volumes: ['data:/data'] } }\nvolumes: { data: }"),
+            ("static/compose.override.yaml", "services: { unwanted: { image: a } }"),
+            ("static/prod.yaml", "services: { db: { user: $WHO } }"),
+            ("static/a\"b.yaml", "services: { web: { image: a } }"),
+            ("static/.env", "COMPOSE_PROJECT_NAME=blog"),
+            ("prod.env", "WHO=ann"),
+        ] {
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        let out = Out { json: false, paint: Paint::off() };
+        let files = ComposeFiles {
+            first: "compose.yaml".into(),
+            merge: Some(vec!["prod.yaml".into()]),
+            env_files: vec!["../prod.env".into()],
+            at_localhost: false,
+        };
+        init(&at("static"), out, "local", &files, false).unwrap();
+        let other = ComposeFiles { first: "a\"b.yaml".into(), merge: None, env_files: Vec::new(), at_localhost: false };
+        run(&at("static"), out, &other, false).unwrap();
+        assert_eq!(run(&at("static"), out, &other, false).unwrap_err().what(), "cluster.js has the stack `blog` already");
+        fs::rename(dir.path().join("static"), dir.path().join("moved")).unwrap();
+        let texts = Modules::collect(&Context::new(&at("moved")).unwrap()).unwrap().texts;
+        let stack = &texts["compose.yaml"];
+        assert!(stack.contains("\"static-data:/data\"") && stack.contains("user: \"ann\"") && !stack.contains("unwanted"), "{stack}");
+        assert!(texts["a\"b.yaml"].contains("\"blog-web\""), "{texts:?}");
+    }
+}

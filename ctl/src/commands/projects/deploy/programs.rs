@@ -1,0 +1,76 @@
+//! Runs the programs of a deploy, and keeps the end of what they say.
+
+use disco_model::projects::deploy::{LOG_BYTES_KEPT, Source, is_commit};
+use futures_lite::{AsyncBufReadExt as _, AsyncReadExt as _, io::BufReader};
+use proto::with_timeout;
+use rustix::process::{Pid, Signal, kill_process_group};
+use std::{
+    io,
+    os::unix::process::CommandExt as _,
+    process::{Command, Output, Stdio},
+    time::Duration,
+};
+
+/// The task's own folder, which only root can read.
+pub const HOME: &str = "/var/lib/deploy";
+const POLL_MAX: Duration = Duration::from_secs(30);
+const LINE_BYTES_MAX: u64 = 64 * 1024;
+
+/// The last lines of a log.
+#[derive(Default)]
+pub struct Tail(pub String);
+
+impl Tail {
+    pub fn push(&mut self, line: &str) {
+        self.0 += &format!("{line:.500}\n");
+        while self.0.len() > LOG_BYTES_KEPT {
+            self.0.drain(..=self.0.find('\n').expect("it ends with a line feed"));
+        }
+    }
+
+    pub fn in_one_line(&self) -> String {
+        // ssh draws a frame of `@` around its warnings.
+        self.0.split_whitespace().filter(|word| !word.starts_with('@')).collect::<Vec<_>>().join(" ")
+    }
+}
+
+/// See scripts/builder/disco-git.
+pub fn git(source: &Source, arguments: &[&str]) -> Command {
+    let mut command = Command::new("disco-git");
+    command.args(arguments).env("HOME", HOME).env("DEPLOY_GIT", &source.git).env("DEPLOY_BRANCH", &source.branch);
+    command.env("DEPLOY_HOST_KEYS", &source.host_keys).env("DEPLOY_CA", &source.ca);
+    command
+}
+
+/// The newest commit of the branch.
+///
+/// # Errors
+/// What git has said.
+pub async fn head(source: &Source) -> Result<String, String> {
+    let mut said = Tail::default();
+    let ended = with_timeout(POLL_MAX, run(git(source, &["head"]), Stdio::piped(), |line| said.push(line))).await;
+    let ended = ended.ok_or_else(|| format!("no answer within {} s", POLL_MAX.as_secs()))?.map_err(|e| format!("cannot run git: {e}"))?;
+    Some(String::from_utf8_lossy(&ended.stdout).trim().to_owned()).filter(|id| is_commit(id)).ok_or_else(|| said.in_one_line())
+}
+
+/// Calls `tell` with each line of the standard error. Dropping the future kills the program and its children.
+pub async fn run(mut command: Command, stdout: Stdio, mut tell: impl FnMut(&str)) -> io::Result<Output> {
+    command.process_group(0);
+    let mut child = smol::process::Command::from(command).stdin(Stdio::null()).stdout(stdout).stderr(Stdio::piped()).spawn()?;
+    let _group = child.id().try_into().ok().and_then(Pid::from_raw).map(Group);
+    let (mut errors, mut line) = (BufReader::new(child.stderr.take().expect("it is a pipe")), Vec::new());
+    while (&mut errors).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? > 0 {
+        tell(String::from_utf8_lossy(&line).trim_end());
+        line.clear();
+    }
+    child.output().await
+}
+
+struct Group(Pid);
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        // It fails if all have ended.
+        let _ = kill_process_group(self.0, Signal::KILL);
+    }
+}

@@ -1,0 +1,102 @@
+//! `disco stop`, `disco start` and `disco restart`. The cluster keeps the order among the services.
+
+use super::selection;
+use crate::{
+    cluster::{local_files::LocalFiles, rollout},
+    commands::{projects::plan, session::ClusterSession},
+    folder::modules::Modules,
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+    },
+};
+use disco_model::{projects::plan_line::PlannedChange, volumes::local_files::is_image_name};
+use proto::v1::{self, project_write::Change, write_request::Op};
+
+pub async fn stop(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+    let before = selection::status(&mut session, typed, false).await?;
+    let names = selection::names(&before);
+    let reply = selection::change(&mut session, &names, Change::ServicesStop).await?;
+    if names.is_empty() {
+        return session.changed(&reply, "the project has no services");
+    }
+    let left = |status: &v1::Status| {
+        let tasks =
+            status.services.iter().filter(|service| service.stopped && names.contains(&service.name)).flat_map(|service| &service.tasks);
+        tasks.filter(|task| selection::may_run(task) && !selection::is_cut_off(task, status)).count()
+    };
+    if wait {
+        selection::until_ended(&mut session, &before, left).await?;
+    }
+    session.changed(&reply, format!("{} {}", if wait { "stopped" } else { "stopping" }, names.join(", ")))
+}
+
+pub async fn start(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+    let names = selection::names(&selection::status(&mut session, typed, false).await?);
+    let before = selection::status(&mut session, &[], false).await?;
+    let reply = selection::change(&mut session, &names, Change::ServicesStart).await?;
+    finish(session, &before, names, &reply, wait, "start").await
+}
+
+pub async fn restart(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+    for name in with_other_files(&mut session, typed).await.unwrap_or_default() {
+        session.out.say(format!("warning: the files that {name} mounts differ from those in this folder; `disco up` sends them"));
+    }
+    restart_as_declared(session, typed, wait).await
+}
+
+/// Those of the services that have got copies of files which have changed since. `None`: that is not known.
+async fn with_other_files(session: &mut ClusterSession, typed: &[String]) -> Option<Vec<String>> {
+    let (status, project) = (selection::status(session, typed, false).await.ok()?, session.project().ok()?);
+    status.images.iter().find(|image| is_image_name(&image.name) && session.is_about_folder())?;
+    let mut modules = Modules::collect(&session.context).ok()?;
+    modules.scope.keeps_images = true;
+    let planned = plan::ask(&mut session.client, &project, &modules).await.ok().filter(|planned| !planned.local_files.is_empty())?;
+    LocalFiles::pack(&session.context, session.out, &planned, &mut modules).await.ok()?;
+    let changes = plan::ask(&mut session.client, &project, &modules).await.ok()?.changes;
+    let changed = changes.iter().filter_map(|change| match PlannedChange::read(&change.coded.as_ref()?.into())? {
+        PlannedChange::ServiceChanged { service, options, .. } => options.iter().any(|option| option == "volumes").then_some(service),
+        _ => None,
+    });
+    Some(changed.filter(|name| selection::names(&status).contains(&project.full_name(name))).collect())
+}
+
+pub async fn restart_as_declared(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+    let mut status = selection::status(&mut session, typed, false).await?;
+    status.services.retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
+    let (before, mut reply) = (selection::status(&mut session, &[], false).await?, v1::WriteReply::default());
+    // In one change, or else a service that another one has started would be restarted.
+    let stopped: Vec<String> = status.services.iter().filter(|service| service.stopped).map(|service| service.name.clone()).collect();
+    for v1::Service { name, .. } in status.services.iter().filter(|service| !service.stopped) {
+        let written = session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await;
+        reply = written.map_err(|e| e.failure(format!("cannot restart service `{name}`")))?;
+    }
+    if !stopped.is_empty() {
+        reply = selection::change(&mut session, &stopped, Change::ServicesStart).await?;
+    }
+    finish(session, &before, selection::names(&status), &reply, wait, "restart").await
+}
+
+/// Waits for these services, and for those that start or restart with them.
+async fn finish(
+    mut session: ClusterSession,
+    before: &v1::Status,
+    mut names: Vec<String>,
+    reply: &v1::WriteReply,
+    wait: bool,
+    verb: &str,
+) -> Result<Exit, Failure> {
+    if names.is_empty() {
+        return Err(selection::none());
+    }
+    let (status, progress) = (selection::status(&mut session, &[], false).await?, Progress::new(session.out));
+    let was_stopped = |name: &String| before.services.iter().any(|service| service.name == *name && service.stopped);
+    names.extend(status.services.iter().filter(|service| !service.stopped).map(|service| service.name.clone()).filter(was_stopped));
+    names.extend(rollout::restarted_with(&status, &names));
+    names.sort();
+    names.dedup();
+    if wait {
+        rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
+    }
+    session.changed(reply, format!("{verb}{} {}", if wait { "ed" } else { "ing" }, names.join(", ")))
+}

@@ -1,0 +1,16 @@
+//! Projects: what a folder applies, with its versions, scripts, keys, secrets, builds and deploys.
+
+pub mod add;
+pub mod apply;
+pub(super) mod deploy;
+pub(super) mod destroy_projects;
+pub mod eval;
+pub(super) mod everyday;
+pub mod history;
+pub mod init;
+pub mod kv;
+pub(super) mod overwritten_files;
+pub mod plan;
+pub mod project;
+pub mod repl;
+pub mod secret;

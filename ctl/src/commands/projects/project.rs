@@ -1,0 +1,57 @@
+//! `disco project ls | rm`: the projects that share the cluster.
+
+use crate::{
+    args::table::ProjectCommand,
+    commands::session::ClusterSession,
+    render::{json, projects as screen, volumes},
+    terminal::{
+        message::{Exit, Failure},
+        prompt::ask,
+        text::plain,
+    },
+};
+use disco_model::{base::spelling::nearest, projects::project::Project, refusal::Reason};
+use proto::v1::{self, project_write::Change};
+
+pub async fn run(session: ClusterSession, command: ProjectCommand) -> Result<Exit, Failure> {
+    match command {
+        ProjectCommand::Ls { stale } => list(session, stale).await,
+        ProjectCommand::Rm { name, yes } => remove(session, &name, yes).await,
+    }
+}
+
+async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
+    let status = session.client.status(stale).await.map_err(|e| e.failure("cannot list the projects"))?;
+    session.remember(&status).await;
+    if session.out.json {
+        session.out.document(&status.projects.iter().map(json::project).collect())?;
+    } else {
+        session.out.data(screen::table(&status, session.out.paint))?;
+    }
+    Ok(Exit::Done)
+}
+
+async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
+    let cannot = format!("cannot remove project `{}`", plain(name));
+    let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
+    let Some(project) = Project::parse(name).filter(|project| status.projects.iter().any(|known| known.name == project.name())) else {
+        let failure =
+            Failure::negative(format!("there is no project `{}`", plain(name))).not_found(Some(Reason::NoProject { project: name.into() }));
+        return Err(match nearest(name, status.projects.iter().map(|known| known.name.clone()).filter(|known| !known.is_empty())) {
+            Some(near) => failure.hint(format!("did you mean `{near}`?")),
+            None => failure.hint("`disco project ls` lists them"),
+        });
+    };
+    if !project.is_first() {
+        for volume in status.volumes.iter().filter(|volume| volume.disk.is_some() && project.owns(&volume.name)) {
+            let (name, disk) = (&volume.name, volumes::place_of(volume, &status));
+            session.out.say(format!("volume {name} stays on {disk}, which costs money; `disco volume rm {name}` gives it up"));
+        }
+        let question = format!("Remove project `{project}` ({})?", screen::contents(&status, &project));
+        if !ask(session.out, yes, &question).await? {
+            return Err(Failure::negative("nothing was removed"));
+        }
+    }
+    let reply = session.client.change(&project, Change::Remove(v1::ProjectRemove {})).await.map_err(|e| e.failure(cannot))?;
+    session.changed(&reply, format!("project {project} is removed; its tasks end"))
+}

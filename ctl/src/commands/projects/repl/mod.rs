@@ -1,0 +1,151 @@
+//! `disco repl`: evaluates expressions line by line, with history and completion.
+//!
+//! Reading a line blocks the thread. A separate thread therefore reads the lines, so that the connection to the cluster stays alive
+//! meanwhile.
+
+mod complete;
+mod history;
+mod tokens;
+mod variables;
+
+use super::eval::{CANNOT, evaluate, to_json};
+use crate::{
+    commands::session::ClusterSession,
+    terminal::message::{Exit, Failure},
+};
+use complete::Words;
+use disco_model::projects::project::Project;
+use history::HistoryFile;
+use rustyline::{
+    CompletionType, Config, Editor, Helper,
+    completion::Completer,
+    error::ReadlineError,
+    history::{History as _, MemHistory},
+};
+use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use variables::Variables;
+
+/// The longest line that is read from a file or a pipe.
+const LINE_BYTES_MAX: u64 = 64 * 1024;
+
+pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
+    let project = session.project()?;
+    session.client.must_know(&project).await.map_err(|e| e.failure(CANNOT))?;
+    let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    session.remember(&status).await;
+    if !io::stdin().is_terminal() {
+        return batch(session, &project).await;
+    }
+    let leader = status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
+    session.out.say(format!("cluster {}, leader {leader}; Tab completes, Ctrl-D ends", status.cluster));
+    let mut history = HistoryFile::find();
+    let mut editor = editor(Words::of(&status, &project), history.lines()).map_err(|e| broken(&e))?;
+    let mut variables = Variables::default();
+    let prompt = format!("{}> ", crate::terminal::text::plain(&status.cluster));
+    loop {
+        let asked = prompt.clone();
+        let (back, line) = smol::unblock(move || {
+            let line = editor.readline(&asked);
+            (editor, line)
+        })
+        .await;
+        editor = back;
+        let line = match line {
+            Ok(line) => line,
+            // Ctrl-C drops the line, but does not end the session.
+            Err(ReadlineError::Interrupted) => continue,
+            Err(ReadlineError::Eof) => return Ok(Exit::Done),
+            Err(error) => return Err(broken(&error)),
+        };
+        if line.trim().is_empty() {
+            continue;
+        }
+        let _ = editor.add_history_entry(line.as_str());
+        history.add(&line);
+        answer(&mut session, &project, &mut variables, &line).await?;
+        if let (Ok(status), Some(helper)) = (session.client.status(true).await, editor.helper_mut()) {
+            helper.0 = Words::of(&status, &project);
+        }
+    }
+}
+
+/// Evaluates each line of standard input, up to the end of the input. Exits with 1 if any line failed.
+async fn batch(mut session: ClusterSession, project: &Project) -> Result<Exit, Failure> {
+    let (mut exit, mut variables) = (Exit::Done, Variables::default());
+    loop {
+        let read = smol::unblock(|| {
+            let mut line = Vec::new();
+            let read = io::stdin().lock().take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line);
+            read.map(|_| line)
+        });
+        let line = read.await.map_err(|e| Failure::error("cannot read a line").caused_by(&e))?;
+        if line.is_empty() {
+            return Ok(exit);
+        }
+        if line.len() as u64 > LINE_BYTES_MAX {
+            return Err(Failure::error(format!("a line has more than {LINE_BYTES_MAX} bytes")));
+        }
+        let line = String::from_utf8(line).map_err(|e| Failure::error("a line is not UTF-8").caused_by(&e))?;
+        if !line.trim().is_empty() && !answer(&mut session, project, &mut variables, line.trim()).await? {
+            exit = Exit::No;
+        }
+    }
+}
+
+/// Evaluates a line, and prints its value or its error. Returns `true` if the line was evaluated without an error.
+async fn answer(session: &mut ClusterSession, project: &Project, variables: &mut Variables, line: &str) -> Result<bool, Failure> {
+    let asked = variables.ask(line);
+    let evaluated = evaluate(&mut session.client, project, &asked.text).await;
+    let evaluated = match evaluated {
+        Ok(value) if asked.declares() => match variables.keep(&asked, &value) {
+            Ok(kept) => {
+                kept.note.iter().for_each(|note| session.out.say(note));
+                let Some(value) = kept.value else { return Ok(true) };
+                Ok(value)
+            }
+            Err(why) => Err(Failure::negative(why)),
+        },
+        other => other,
+    };
+    match evaluated {
+        Ok(value) if session.out.json => session.out.line(&serde_json::json!({ "value": to_json(value)? })).map(|()| true),
+        Ok(value) => session.out.data(value + "\n").map(|()| true),
+        Err(failure) => {
+            session.out.complain(&failure);
+            Ok(false)
+        }
+    }
+}
+
+fn broken(error: &ReadlineError) -> Failure {
+    Failure::error("cannot read from the terminal").caused_by(error)
+}
+
+fn editor(words: Words, lines: Vec<String>) -> rustyline::Result<Editor<Completion, MemHistory>> {
+    let config = Config::builder().completion_type(CompletionType::List).max_history_size(history::LINES_MAX)?.build();
+    let mut known = MemHistory::with_config(&config);
+    for line in lines {
+        known.add_owned(line)?;
+    }
+    let mut editor = Editor::with_history(config, known)?;
+    editor.set_helper(Some(Completion(words)));
+    Ok(editor)
+}
+
+/// Connects [`Words`] to rustyline.
+struct Completion(Words);
+
+impl Completer for Completion {
+    type Candidate = String;
+
+    fn complete(&self, line: &str, at: usize, _: &rustyline::Context<'_>) -> rustyline::Result<(usize, Vec<String>)> {
+        Ok(self.0.complete(line, at))
+    }
+}
+
+impl rustyline::hint::Hinter for Completion {
+    type Hint = String;
+}
+impl rustyline::highlight::Highlighter for Completion {}
+impl rustyline::validate::Validator for Completion {}
+impl Helper for Completion {}

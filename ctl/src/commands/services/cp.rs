@@ -1,0 +1,199 @@
+//! `disco cp FROM TO`: copies a file or a folder to or from a task's environment (for example, its container).
+//!
+//! `tar` packs the data on one side and unpacks it on the other, so both sides need `tar`. On the task's side, `tar` runs with the rights
+//! of the task. As in `exec`, whatever may block runs on another thread.
+
+use super::exec::send_all;
+use crate::{
+    commands::session::ClusterSession,
+    terminal::{
+        message::{Exit, Failure},
+        meter::Meter,
+    },
+};
+use async_channel::Sender;
+use futures_lite::{AsyncWriteExt as _, future::zip};
+use proto::v1::{self, exec_input::Input, exec_output::Output};
+use smol::Unblock;
+use std::{
+    io::{Write as _, stderr},
+    path::{Path, PathBuf},
+    process::{Child, ChildStdin, Command, Stdio},
+};
+
+const AHEAD: usize = 4;
+/// How much of an archive may wait for the program that unpacks it.
+const WAITING_BYTES: usize = 256 * 1024;
+
+/// A shell script that extracts the entry `$2` from the archive on standard input. If `$1` is a folder, the entry goes into that folder.
+/// Otherwise it is saved under the name `$1`.
+///
+/// The script first unpacks the archive into an empty folder, because a hostile sender could add files that were not requested.
+const UNPACK: &str = r#"set -eu
+if [ "$2" = . ]; then mkdir -p "$1"; exec tar -xf - --no-same-owner --no-same-permissions -C "$1"; fi
+if [ -d "$1" ]; then folder=$1 to=$1/$2; else folder=$(dirname "$1") to=$1; fi
+new=$(mktemp -d "$folder/.disco-cp.XXXXXX")
+trap 'rm -rf "$new"' EXIT
+tar -xf - --no-same-owner --no-same-permissions -C "$new"
+# If the file is missing, the program that packs it has already said why.
+[ -e "$new/$2" ] || exit 1
+mv -fT "$new/$2" "$to""#;
+
+/// One side of a copy.
+#[derive(Debug, PartialEq, Eq)]
+enum Place {
+    Here(PathBuf),
+    /// A path in the environment of a task, like `web.3:/srv/file`.
+    Beside {
+        task: String,
+        path: PathBuf,
+    },
+}
+
+impl Place {
+    /// A text that begins with `.` or `/` is always a path on this machine.
+    fn parse(text: &str) -> Place {
+        match text.split_once(':') {
+            Some((task, path)) if !task.is_empty() && !task.starts_with(['.', '/']) && !path.is_empty() => {
+                Place::Beside { task: task.into(), path: path.into() }
+            }
+            _ => Place::Here(text.into()),
+        }
+    }
+}
+
+pub async fn run(session: ClusterSession, from: &str, to: &str) -> Result<Exit, Failure> {
+    copy(session, (from, to), (Place::parse(from), Place::parse(to))).await
+}
+
+pub async fn into_task(session: ClusterSession, file: &Path, task: &str, path: &Path) -> Result<Exit, Failure> {
+    let places = (Place::Here(file.into()), Place::Beside { task: task.into(), path: path.into() });
+    copy(session, (&file.to_string_lossy(), task), places).await
+}
+
+async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Place, Place)) -> Result<Exit, Failure> {
+    let cannot = format!("cannot copy `{from}` to `{to}`");
+    let start = |task: String, command: Vec<String>| Input::Start(v1::ExecStart { task, command, ..Default::default() });
+    let (meter, label) = (Meter::default(), format!("copying {from}"));
+    let failed = |why: String| Failure::negative(cannot.as_str()).because(why);
+    match places {
+        (Place::Here(file), Place::Beside { task, path }) => {
+            let (folder, name) = parts(&file).map_err(failed)?;
+            let packed = pack(&folder, &name);
+            let local = spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
+            let start = start(session.service_name(&task).await?, unpack(&path, &name));
+            let (input, inputs) = async_channel::bounded(AHEAD);
+            let outputs = session.client.exec(start, inputs).await.map_err(|error| error.failure(cannot.as_str()))?;
+            // The request stays open until `input` is dropped.
+            let to = input.clone();
+            let received = async {
+                let received = meter.during(&label, receive(outputs, None)).await;
+                // After a failure, nothing takes the rest of the archive.
+                input.close();
+                received
+            };
+            let (sent, received) = zip(smol::unblock(move || send(local, &to)), received).await;
+            received.and(sent).map_err(failed)?;
+        }
+        (Place::Beside { task, path }, Place::Here(file)) => {
+            let (folder, name) = parts(&path).map_err(failed)?;
+            let unpacked = unpack(&file, &name);
+            let mut local = spawn(&unpacked[0], &unpacked[1..], Stdio::piped(), Stdio::null()).map_err(failed)?;
+            // The request stays open until `_input` is dropped.
+            let (_input, inputs) = async_channel::bounded(AHEAD);
+            let start = start(session.service_name(&task).await?, pack(&folder, &name));
+            let outputs = session.client.exec(start, inputs).await;
+            let outputs = outputs.map_err(|error| error.failure(cannot.as_str()))?;
+            let archive = local.stdin.take().map(|input| Unblock::with_capacity(WAITING_BYTES, input));
+            let received = meter.during(&label, receive(outputs, archive)).await;
+            received.and(end(&mut local)).map_err(failed)?;
+        }
+        (Place::Here(_), Place::Here(_)) => {
+            return Err(Failure::error("neither side is a task").hint("write one of them as web.3:/srv/file"));
+        }
+        (Place::Beside { .. }, Place::Beside { .. }) => {
+            return Err(Failure::error("both sides are tasks").hint("copy it to this machine first"));
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// Splits a path into its parent folder and its last component. `folder/.` means the content of the folder.
+fn parts(path: &Path) -> Result<(String, String), String> {
+    if path.to_string_lossy().ends_with("/.") {
+        return Ok((path.to_string_lossy().into_owned(), ".".into()));
+    }
+    let name = path.file_name().ok_or_else(|| format!("{} does not end with the name of a file or folder", path.display()))?;
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    Ok((folder.to_string_lossy().into_owned(), name.to_string_lossy().into_owned()))
+}
+
+fn pack(folder: &str, name: &str) -> Vec<String> {
+    ["tar", "-cf", "-", "-C", folder, "--", name].map(str::to_owned).into()
+}
+
+fn unpack(at: &Path, name: &str) -> Vec<String> {
+    ["/bin/sh", "-c", UNPACK, "sh", &at.to_string_lossy(), name].map(str::to_owned).into()
+}
+
+fn spawn(program: &str, arguments: &[String], input: Stdio, output: Stdio) -> Result<Child, String> {
+    Command::new(program).args(arguments).stdin(input).stdout(output).spawn().map_err(|error| format!("cannot run {program}: {error}"))
+}
+
+/// Sends the output of the local program.
+fn send(mut local: Child, to: &Sender<Input>) -> Result<(), String> {
+    let output = local.stdout.take().ok_or("it has no output")?;
+    let sent = send_all(output, to).map_err(|error| format!("cannot read the archive: {error}"));
+    if sent.is_err() {
+        // This ends the request, and so the program that waits for the rest.
+        to.close();
+    }
+    sent.and(end(&mut local))
+}
+
+fn end(local: &mut Child) -> Result<(), String> {
+    match local.wait() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("the program on this machine ended with {status}")),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Receives output from the program in the task's environment until that program exits.
+async fn receive(mut outputs: tonic::Streaming<v1::ExecOutput>, mut archive: Option<Unblock<ChildStdin>>) -> Result<(), String> {
+    let unwritten = |_| "`tar` on this machine has stopped reading the archive".to_owned();
+    while let Some(v1::ExecOutput { output: Some(output) }) = outputs.message().await.map_err(|status| status.message().to_owned())? {
+        match output {
+            Output::Out(data) => {
+                if let Some(archive) = &mut archive {
+                    archive.write_all(&data).await.map_err(unwritten)?;
+                }
+            }
+            Output::Err(data) => drop(smol::unblock(move || stderr().write_all(&data)).await),
+            Output::ExitCode(0) => {
+                if let Some(archive) = &mut archive {
+                    archive.flush().await.map_err(unwritten)?;
+                }
+                return Ok(());
+            }
+            Output::ExitCode(code) => return Err(format!("`tar` in the task's environment ended with exit code {code}")),
+            Output::ExitSignal(signal) => return Err(format!("`tar` in the task's environment was ended by signal {signal}")),
+        }
+    }
+    Err("`tar` in the task's environment ended with an unknown exit code".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_of_a_task_begins_with_the_tasks_name() {
+        let beside = |task: &str, path: &str| Place::Beside { task: task.into(), path: path.into() };
+        assert_eq!(Place::parse("web.3:/srv/file"), beside("web.3", "/srv/file"));
+        assert_eq!(Place::parse("blog/web:notes"), beside("blog/web", "notes"));
+        for here in ["file", "./a:b", "/a:b", "../x", ":x", "a:"] {
+            assert_eq!(Place::parse(here), Place::Here(here.into()), "{here}");
+        }
+    }
+}

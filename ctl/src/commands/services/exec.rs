@@ -1,0 +1,176 @@
+//! `disco exec TASK [COMMAND…]`: runs a program in the environment of a task, on the task's node.
+//!
+//! If `disco` runs in a terminal, the program gets a terminal of the same size. Otherwise it gets pipes, so that data goes through
+//! unchanged.
+//!
+//! Other threads read the input and write the output. If a slow reader blocked the main thread, the connection would not answer pings, and
+//! the node would close it.
+
+use crate::{
+    cluster::client::CallError,
+    commands::session::ClusterSession,
+    terminal::{
+        message::{Exit, Failure},
+        raw::{self, Raw},
+    },
+};
+use async_channel::Sender;
+use futures_lite::FutureExt as _;
+use proto::v1::{self, exec_input::Input, exec_output::Output};
+use std::{
+    io::{self, ErrorKind, Read, Write as _, stderr, stdin, stdout},
+    time::Duration,
+};
+use tonic::Code;
+
+/// Bytes of input in one message.
+const PIECE: usize = 16 * 1024;
+/// How many input messages may be queued.
+const AHEAD: usize = 4;
+/// The interval at which to check the size of the terminal.
+const RESIZE_LOOK: Duration = Duration::from_millis(250);
+/// The pause before reading again from an input that another program has made non-blocking.
+const READ_AGAIN: Duration = Duration::from_millis(10);
+/// If a signal ended a program, a shell exits with this number plus the number of the signal.
+const SIGNAL_CODE: i32 = 128;
+
+pub async fn run(
+    mut session: ClusterSession,
+    task: &str,
+    command: Vec<String>,
+    terminal: bool,
+    user: Option<String>,
+) -> Result<Exit, Failure> {
+    let task = session.service_name(task).await?;
+    let what = format!("cannot run a program in task `{task}`");
+    let command = if command.is_empty() { vec!["/bin/sh".into()] } else { command };
+    attach(session, task, command, terminal, user, &what).await
+}
+
+/// Runs a program in the environment of a task, and connects it with this process. `terminal`: the program gets a terminal if `disco`
+/// itself runs in a terminal. `what`: the first line of an error message.
+pub async fn attach(
+    mut session: ClusterSession,
+    task: String,
+    command: Vec<String>,
+    terminal: bool,
+    user: Option<String>,
+    what: &str,
+) -> Result<Exit, Failure> {
+    let terminal = raw::size().filter(|_| terminal).map(size);
+    let kind = std::env::var("TERM").unwrap_or_else(|_| "xterm".into());
+    let start = v1::ExecStart { task, command, terminal, terminal_kind: kind, signal: None };
+    let (input, inputs) = async_channel::bounded(AHEAD);
+    let has_user = user.is_some();
+    let start = match user {
+        Some(user) => Input::StartAs(v1::ExecStartAs { start: Some(start), user }),
+        None => Input::Start(start),
+    };
+    let mut outputs = session.client.exec(start, inputs).await.map_err(|error| match error {
+        CallError::Refused { code: Code::InvalidArgument, .. } if has_user => {
+            Failure::negative(what).because("a node's release is too old for `--user`").hint("`disco upgrade` replaces it")
+        }
+        error => error.failure(what),
+    })?;
+    let raw =
+        terminal.map(|_| Raw::begin()).transpose().map_err(|error| Failure::error("cannot use the terminal").because(error.to_string()))?;
+    let typed = input.clone();
+    // This thread cannot be ended while it waits for input. It ends with the process.
+    let (failed, failure) = async_channel::bounded(1);
+    std::thread::spawn(move || send_all(stdin().lock(), &typed).map_err(|error| failed.try_send(error)).is_ok());
+    let unreadable = async {
+        match failure.recv().await {
+            Ok(error) => Err(Failure::error("cannot read the program's input").because(error.to_string())),
+            Err(_) => std::future::pending().await,
+        }
+    };
+    let resized = follow_size(input, terminal);
+    let printed = async {
+        loop {
+            match outputs.message().await {
+                Ok(Some(v1::ExecOutput { output: Some(output) })) => {
+                    if let Some(exit) = smol::unblock(move || print(output)).await? {
+                        return Ok(exit);
+                    }
+                }
+                Ok(_) => return Err(Failure::negative("the program ended with an unknown exit code")),
+                Err(status) => return Err(Failure::negative("lost the connection to the program").because_of(&status)),
+            }
+        }
+    };
+    let ended = printed.or(resized).or(unreadable).await;
+    drop(raw);
+    ended
+}
+
+/// Runs a program that reads nothing.
+///
+/// # Errors
+/// It cannot run, or has failed.
+pub async fn without_input(mut session: ClusterSession, task: &str, command: Vec<String>) -> Result<(), Failure> {
+    let what = format!("`{}` has failed in {task}", command.join(" "));
+    let start = v1::ExecStart { task: session.service_name(task).await?, command, ..Default::default() };
+    let (input, inputs) = async_channel::bounded(1);
+    let _ = input.try_send(Input::End(v1::Done {}));
+    let mut outputs = session.client.exec(Input::Start(start), inputs).await.map_err(|error| error.failure(what.as_str()))?;
+    while let Ok(Some(v1::ExecOutput { output: Some(output) })) = outputs.message().await {
+        match print(output)? {
+            Some(Exit::Program(0)) => return Ok(()),
+            Some(_) => break,
+            None => {}
+        }
+    }
+    Err(Failure::negative(what))
+}
+
+/// Prints the output in this message. If the message reports the end of the program, returns the exit status instead.
+fn print(output: Output) -> Result<Option<Exit>, Failure> {
+    let printed = match output {
+        Output::Out(data) => stdout().write_all(&data).and_then(|()| stdout().flush()),
+        Output::Err(data) => stderr().write_all(&data),
+        Output::ExitCode(code) => return Ok(Some(Exit::Program(code as u8))),
+        Output::ExitSignal(signal) => return Ok(Some(Exit::Program((SIGNAL_CODE + signal) as u8))),
+    };
+    printed.map(|()| None).map_err(|error| Failure::error("cannot write the program's output").because(error.to_string()))
+}
+
+/// Sends all of `from` as a program's input. Blocks the calling thread.
+///
+/// # Errors
+/// `from` cannot be read. The input is not ended then, so that the program cannot take a part for the whole.
+pub fn send_all(mut from: impl Read, to: &Sender<Input>) -> io::Result<()> {
+    let mut piece = vec![0; PIECE];
+    loop {
+        let input = match from.read(&mut piece) {
+            Ok(0) => Input::End(v1::Done {}),
+            Ok(bytes) => Input::Data(piece[..bytes].to_vec()),
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                std::thread::sleep(READ_AGAIN);
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+        let is_end = matches!(input, Input::End(_));
+        // The channel closes when the program has ended. Its exit code then says whether it has read enough.
+        if to.send_blocking(input).is_err() || is_end {
+            return Ok(());
+        }
+    }
+}
+
+/// Tells the program when the size of the terminal changes. This function never returns, which keeps the request open after the input has
+/// ended.
+async fn follow_size(to: Sender<Input>, mut known: Option<v1::TerminalSize>) -> Result<Exit, Failure> {
+    loop {
+        async_io::Timer::after(RESIZE_LOOK).await;
+        let now = raw::size().map(size);
+        if let Some(changed) = now.filter(|_| known.is_some() && now != known) {
+            known = now;
+            let _ = to.send(Input::Resize(changed)).await;
+        }
+    }
+}
+
+fn size((rows, columns): (u32, u32)) -> v1::TerminalSize {
+    v1::TerminalSize { rows, columns }
+}

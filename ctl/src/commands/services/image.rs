@@ -1,0 +1,74 @@
+//! `disco image push | ls | rm`: images that the cluster stores itself, without a registry.
+
+use crate::{
+    args::table::ImageCommand,
+    cluster::archive::Archive,
+    commands::session::ClusterSession,
+    render::json,
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        table::Table,
+        text::{age, size},
+    },
+};
+use disco_model::services::image::full_name;
+use proto::v1::{self, write_reply, write_request};
+
+pub async fn run(session: ClusterSession, command: ImageCommand) -> Result<Exit, Failure> {
+    match command {
+        ImageCommand::Push { name, file } => push(session, &name, file.as_deref()).await,
+        ImageCommand::Ls { stale } => list(session, stale).await,
+        ImageCommand::Rm(name) => remove(session, &name).await,
+    }
+}
+
+async fn push(mut session: ClusterSession, name: &str, file: Option<&str>) -> Result<Exit, Failure> {
+    let archive = Archive::open(name, file).await?;
+    let pushed = archive.send(&mut session.client, session.out, name).await?;
+    let short = pushed.digest.strip_prefix("sha256:").and_then(|digits| digits.get(..12)).unwrap_or_default();
+    if session.out.json {
+        let v1::ImagePushed { name, digest, bytes, managers, missing, index } = pushed;
+        let document = serde_json::json!({
+            "index": index, "name": name, "digest": digest, "bytes": bytes, "managers": managers, "missing": missing,
+        });
+        session.out.document(&document)?;
+        return Ok(Exit::Done);
+    }
+    let managers = match pushed.managers.len() {
+        1 => format!("1 manager: {}", pushed.managers[0]),
+        count => format!("{count} managers: {}", pushed.managers.join(", ")),
+    };
+    session.out.say(format!("image {} ({short}, {}) is on {managers}", pushed.name, size(pushed.bytes)));
+    for why in &pushed.missing {
+        session.out.say(format!("warning: {why}; this manager gets the image later by itself"));
+    }
+    Ok(Exit::Done)
+}
+
+async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
+    let status = session.client.status(stale).await.map_err(|e| e.failure("cannot list the images"))?;
+    session.remember(&status).await;
+    if session.out.json {
+        session.out.document(&status.images.iter().map(json::image).collect())?;
+        return Ok(Exit::Done);
+    }
+    let mut table = Table::new(&["IMAGE", "DIGEST", "SIZE", "PUSHED", "USED BY"]);
+    for image in &status.images {
+        let digest = image.digest.strip_prefix("sha256:").and_then(|digits| digits.get(..12)).unwrap_or_default();
+        let pushed = format!("{} ago", age(now_ms(), image.pushed_ms));
+        table.row(&[&image.name, digest, &size(image.bytes), &pushed, &image.used_by.join(" ")]);
+    }
+    session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
+    Ok(Exit::Done)
+}
+
+async fn remove(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
+    let name = full_name(name);
+    let op = write_request::Op::ImageRemove(v1::ImageRemove { name: name.clone() });
+    let reply = session.client.write(op).await.map_err(|e| e.failure(format!("cannot remove image `{name}`")))?;
+    if let Some(write_reply::Result::Existed(v1::Existed { existed: false })) = reply.result {
+        return Err(Failure::negative(format!("there is no image `{name}`")).hint("`disco image ls` lists them"));
+    }
+    session.changed(&reply, format!("image {name} is removed"))
+}

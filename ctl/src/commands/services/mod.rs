@@ -1,0 +1,10 @@
+//! Services and their tasks: images, placement, health and updates.
+
+pub mod cp;
+pub mod exec;
+pub mod image;
+pub(super) mod list;
+pub(super) mod logs;
+pub mod run;
+pub mod service;
+pub mod update;

@@ -1,0 +1,44 @@
+//! `disco service update`: makes each service run the image that its image name currently refers to. From time to time, a registry points a
+//! name like `nginx:1` at a newer image.
+
+use crate::{
+    cluster::rollout,
+    commands::session::ClusterSession,
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+        text::plain,
+    },
+};
+use proto::v1::{self, write_request::Op};
+use serde_json::{Value, json};
+
+/// `services` are the full names of the services to update. Each of them has an image.
+pub async fn run(mut session: ClusterSession, services: Vec<String>, wait: bool) -> Result<Exit, Failure> {
+    let (mut updated, mut document) = (Vec::new(), Vec::new());
+    for name in services {
+        let cannot = format!("cannot update service `{name}`");
+        let newest = session.client.newest_image(&name).await.map_err(|e| e.failure(cannot.as_str()))?;
+        document.push(shown(&name, &newest));
+        if !newest.is_new {
+            session.out.say(format!("{name}: {} is unchanged", plain(&newest.name)));
+            continue;
+        }
+        let op = Op::ServiceImage(v1::ServiceImage { service: name.clone(), name: newest.name.clone(), digest: newest.digest });
+        session.client.write(op).await.map_err(|e| e.failure(cannot))?;
+        session.out.say(format!("{name}: found a newer {}", plain(&newest.name)));
+        updated.push(name);
+    }
+    if wait && !updated.is_empty() {
+        let progress = Progress::new(session.out);
+        rollout::until_rolled(&mut session.client, &updated, |words| progress.line(words)).await?;
+    }
+    if session.out.json {
+        session.out.document(&Value::Array(document))?;
+    }
+    Ok(Exit::Done)
+}
+
+fn shown(service: &str, newest: &v1::NewestImageReply) -> Value {
+    json!({ "service": service, "image": newest.name, "digest": newest.digest, "updated": newest.is_new })
+}

@@ -1,0 +1,194 @@
+//! `disco volume import NAME FROM`: fills a new volume with the contents of a local folder or a Docker volume.
+//!
+//! `tar` or Docker packs the data, and a node unpacks it. The data is streamed, so `disco` and the node each keep only a few chunks in
+//! memory.
+
+use crate::{
+    commands::session::ClusterSession,
+    render::volumes,
+    terminal::{
+        message::{Exit, Failure},
+        meter::Meter,
+        text::size,
+    },
+};
+use async_channel::Sender;
+use futures_lite::FutureExt as _;
+use proto::v1::{self, volume_input::Input, volume_output::Output};
+use std::{
+    io::{Read as _, Write as _},
+    path::Path,
+    process::{Child, Command, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+/// Bytes of the archive in one message.
+const PIECE: usize = 64 * 1024;
+/// How many messages may be queued.
+const AHEAD: usize = 4;
+/// How often to update the progress display.
+const SHOW_EVERY: Duration = Duration::from_millis(200);
+/// The prefix of `from` that marks a Docker volume.
+const DOCKER: &str = "docker:";
+/// An archive without files (POSIX.1-2017, "ustar Interchange Format": it ends with two blocks of zeros).
+const NO_FILES: [u8; 1024] = [0; 1024];
+
+/// If `replace` is true, the new volume replaces an existing volume with the same name.
+pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Option<&str>, replace: bool) -> Result<Exit, Failure> {
+    let what = format!("cannot import {from} into volume `{name}`");
+    let name = session.project()?.full_name(name);
+    let packer = match from.strip_prefix(DOCKER) {
+        Some(volume) => Packer::of_docker(volume),
+        None => Packer::of_folder(Path::new(from)),
+    };
+    let packer = packer.map_err(|why| Failure::error(what.as_str()).because(why))?;
+    let (work, hint) = match replace {
+        true => ("replace", "the volume changes only when all data has arrived; try again"),
+        false => ("fill", "no partial volume was kept; run the import again"),
+    };
+    let ask =
+        v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into(), ..Default::default() };
+    let (pieces, sent) = async_channel::bounded(AHEAD);
+    let mut replies = session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
+    let (meter, done) = (Meter::default(), Arc::new(AtomicU64::new(0)));
+    let (mut packer, mut packing) = (Some((packer, pieces)), None);
+    let data = loop {
+        let reply = async { Some(replies.message().await) };
+        let look = async {
+            async_io::Timer::after(SHOW_EVERY).await;
+            None
+        };
+        match reply.or(look).await {
+            None => meter.show(&format!("sending {from}: {}", size(done.load(Ordering::Relaxed))), None),
+            Some(Ok(Some(v1::VolumeOutput { output: Some(Output::Ready(_)) }))) => {
+                if let Some((packer, pieces)) = packer.take() {
+                    let done = done.clone();
+                    packing = Some(smol::unblock(move || packer.send(&pieces, &done)));
+                }
+            }
+            Some(Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) }))) => break data,
+            Some(reply) => {
+                let why = reply.map_or_else(|status| status.message().to_owned(), |_| "the node has ended the connection".into());
+                // If packing failed, the node knows only that the data ended early. So prefer the error of the packing program.
+                drop(replies);
+                let own = match packing {
+                    Some(packing) => packing.await.err(),
+                    None => None,
+                };
+                return Err(Failure::negative(what).because(own.unwrap_or(why)).hint(hint));
+            }
+        }
+    };
+    drop(meter);
+    if session.out.json {
+        let document = serde_json::json!({ "name": name, "path": data.path, "bytes": data.bytes, "files": data.files });
+        session.out.document(&document)?;
+    } else {
+        session.out.say(format!("volume {name} has {} now", volumes::amount(&data)));
+    }
+    Ok(Exit::Done)
+}
+
+/// A program that writes an archive.
+struct Packer {
+    program: Child,
+    /// Dropping this field removes the Docker image and container that were created for this import.
+    _docker: Option<DockerObjects>,
+}
+
+impl Packer {
+    fn of_folder(folder: &Path) -> Result<Packer, String> {
+        if !folder.is_dir() {
+            return Err(format!("{} is not a folder on this machine", folder.display()));
+        }
+        let mut tar = Command::new("tar");
+        // The attributes of a Mac's files mean nothing to Linux, and its tar would add a `._` file for each.
+        let attributes = if cfg!(target_os = "macos") { ["--no-xattrs", "--no-mac-metadata"] } else { ["--xattrs", "--xattrs-include=*"] };
+        tar.args(["--create", "--file=-", "--numeric-owner"]).args(attributes).arg("--directory").arg(folder).arg(".");
+        Packer::start(tar, None)
+    }
+
+    /// `docker cp` can read the volumes of a container that has never run. So this function creates a container from an empty image, with
+    /// the volume mounted, but does not start it.
+    fn of_docker(volume: &str) -> Result<Packer, String> {
+        // Check first that the volume exists: `docker create` would create a missing one.
+        docker(&["volume", "inspect", volume], b"")?;
+        let mut objects = DockerObjects { image: docker(&["import", "-"], &NO_FILES)?, container: None };
+        let container = docker(&["create", "--volume", &format!("{volume}:/data:ro"), &objects.image, "none"], b"")?;
+        let mut copy = Command::new("docker");
+        copy.args(["cp", &format!("{container}:/data/."), "-"]);
+        objects.container = Some(container);
+        Packer::start(copy, Some(objects))
+    }
+
+    fn start(mut command: Command, docker: Option<DockerObjects>) -> Result<Packer, String> {
+        let program = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+        let program = program.map_err(|error| format!("cannot run `{}`: {error}", command.get_program().display()))?;
+        Ok(Packer { program, _docker: docker })
+    }
+
+    /// Sends the archive. Only if the packing program succeeds does this function tell the node that the archive is complete. This prevents
+    /// the node from keeping incomplete data.
+    fn send(mut self, pieces: &Sender<Input>, done: &AtomicU64) -> Result<(), String> {
+        let mut output = self.program.stdout.take().ok_or("it has no output")?;
+        loop {
+            let mut piece = Vec::with_capacity(PIECE);
+            let read = (&mut output).take(PIECE as u64).read_to_end(&mut piece).map_err(|error| error.to_string())?;
+            if read == 0 {
+                break;
+            }
+            // If this fails, the node has refused the data, and its answer says why.
+            if pieces.send_blocking(Input::Data(piece)).is_err() {
+                return Ok(());
+            }
+            done.fetch_add(read as u64, Ordering::Relaxed);
+        }
+        match self.program.wait() {
+            Ok(status) if status.success() => drop(pieces.send_blocking(Input::End(v1::Done {}))),
+            Ok(status) => return Err(format!("the program that packs the data ended with {status}")),
+            Err(error) => return Err(error.to_string()),
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Packer {
+    fn drop(&mut self) {
+        let _ = self.program.kill();
+        let _ = self.program.wait();
+    }
+}
+
+/// The image and the container that Docker has made for one import. Dropping this value removes both.
+struct DockerObjects {
+    image: String,
+    container: Option<String>,
+}
+
+impl Drop for DockerObjects {
+    fn drop(&mut self) {
+        if let Some(container) = &self.container {
+            let _ = docker(&["rm", container], b"");
+        }
+        let _ = docker(&["rmi", &self.image], b"");
+    }
+}
+
+/// Runs Docker and returns the last line of its output.
+fn docker(arguments: &[&str], input: &[u8]) -> Result<String, String> {
+    let command = Command::new("docker").args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut program = command.map_err(|error| format!("cannot run `docker`: {error}"))?;
+    if let Some(mut stdin) = program.stdin.take() {
+        // A failed write means that Docker has exited. Its error output is reported below.
+        let _ = stdin.write_all(input);
+    }
+    let output = program.wait_with_output().map_err(|error| error.to_string())?;
+    if !output.status.success() {
+        return Err(format!("`docker {}`: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).lines().last().unwrap_or_default().trim().to_owned())
+}

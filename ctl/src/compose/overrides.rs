@@ -1,0 +1,105 @@
+//! Fits a stack's services to one command: its profiles and its flags.
+
+use super::{
+    budget::Budget,
+    full_name, merge,
+    notes::Notes,
+    read_options::Adjustments,
+    variables::Variables,
+    yaml::{Entry, File, Map, Node, Value, parse},
+};
+use std::rc::Rc;
+
+const OWN: &str = "x-disco";
+
+fn is_meant(typed: &str, stack: &str, service: &Entry) -> bool {
+    typed == service.name || typed == full_name(stack, &service.name)
+}
+
+pub fn profiles_of(service: &Entry) -> Result<Vec<String>, String> {
+    service.value.field("profiles").map_or(Ok(Vec::new()), Node::strings)
+}
+
+/// Returns the services to start, and the others. A service starts if it has no profile, or an active one.
+pub fn split_by_profiles<'a>(
+    services: &'a Map,
+    stack: &str,
+    Adjustments { profiles, named, .. }: &Adjustments,
+    variables: &Variables,
+    notes: &Notes,
+) -> Result<(Vec<&'a Entry>, Vec<&'a Entry>), String> {
+    let mut active = profiles.clone();
+    if active.is_empty() {
+        active.extend(variables.get("COMPOSE_PROFILES").unwrap_or_default().split(',').map(|profile| profile.trim().to_owned()));
+    }
+    for service in services.0.iter().filter(|service| named.iter().any(|typed| is_meant(typed, stack, service))) {
+        active.extend(profiles_of(service)?);
+    }
+    let (mut started, mut others) = (Vec::new(), Vec::new());
+    for service in &services.0 {
+        let own = profiles_of(service)?;
+        if own.is_empty() || active.iter().any(|profile| profile == "*" || own.contains(profile)) {
+            started.push(service);
+            continue;
+        }
+        if named.is_empty() {
+            notes.warn(&service.place, format!("`{}` is left out: start it with COMPOSE_PROFILES={} in .env", service.name, own[0]));
+        }
+        others.push(service);
+    }
+    Ok((started, others))
+}
+
+/// Call it after the variables are replaced: the shell has done that for flags.
+pub fn override_fields(top: &mut Map, stack: &str, adjustments: &Adjustments, budget: &Budget) -> Result<(), String> {
+    let Some(Value::Map(services)) = top.0.iter_mut().find(|entry| entry.name == "services").map(|entry| &mut entry.value.value) else {
+        return Ok(());
+    };
+    for (typed, fields) in &adjustments.overrides {
+        let file = Rc::new(File { name: "the command line".into(), folder: std::env::current_dir().unwrap_or_default() });
+        let Some(Value::Map(fields)) = parse(&fields.to_string(), &file, budget)?.pop().map(|document| document.value) else { continue };
+        for service in services.0.iter_mut().filter(|service| typed == "*" || is_meant(typed, stack, service)) {
+            if let Value::Map(own) = &mut service.value.value
+                && (fields.get("build").is_none() || own.get("build").is_some())
+            {
+                merge::services(own, fields.clone());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Compose skips each field that begins with `x-`, so such a mistake would go unnoticed.
+pub fn warn_of_misplaced_options(top: &Map, notes: &Notes) {
+    fn below(node: &Node, notes: &Notes) {
+        match &node.value {
+            Value::Map(map) => map.0.iter().for_each(|entry| check(entry, notes)),
+            Value::List(items) => items.iter().for_each(|item| below(item, notes)),
+            Value::Null | Value::Text(_) => {}
+        }
+    }
+    fn check(entry: &Entry, notes: &Notes) {
+        let is_like =
+            entry.name.starts_with("x-") && disco_model::base::spelling::nearest(&entry.name, [OWN.to_owned()].into_iter()).is_some();
+        match &*entry.name {
+            OWN => notes.warn(&entry.place, "`x-disco` has no effect here: it belongs directly into a service, beside `image`"),
+            name if is_like && name.starts_with("x-dis") => {
+                notes.warn(&entry.place, format!("`{name}` has no effect; did you mean `x-disco`?"))
+            }
+            // Such a field is usually there for its anchor.
+            name if name.starts_with("x-") => {}
+            _ => below(&entry.value, notes),
+        }
+    }
+    let services = top.get("services").and_then(|node| if let Value::Map(all) = &node.value { Some(&all.0) } else { None });
+    let fields = || {
+        services
+            .into_iter()
+            .flatten()
+            .filter_map(|service| if let Value::Map(own) = &service.value.value { Some(&own.0) } else { None })
+            .flatten()
+    };
+    let is_used = fields().any(|field| field.name == OWN);
+    let sections = top.0.iter().filter(|entry| entry.name != "services" && !(entry.name == OWN && is_used));
+    sections.chain(fields().filter(|field| field.name != OWN)).for_each(|entry| check(entry, notes));
+}

@@ -1,0 +1,412 @@
+//! Packs a file or folder from the project folder, so that `disco apply` can send it to the containers that mount it
+//! (`volumes: ["./site:/site:ro"]`).
+//!
+//! The result is a container image with one layer, because nodes already know how to distribute images. The files keep their modes,
+//! owners and times. The fingerprint leaves out what differs between two checkouts of the same files, so that these restart no service.
+
+use crate::{
+    folder::{
+        guard::{OWN, has_keys, outside},
+        tar::{END, Header, Kind, padding},
+    },
+    terminal::{message::Failure, text::size},
+};
+use disco_model::{
+    base::{
+        digest::Digest,
+        limits::{LAYER_DEPTH_MAX, LOCAL_FILES_BYTES_MAX},
+    },
+    services::container::{CONTENT, LocalFiles, Packed},
+};
+use ring::digest::{Context as Hash, SHA256};
+use std::{
+    fs::{self, File},
+    io::{self, BufWriter, ErrorKind, Read as _, Write},
+    os::unix::{
+        ffi::{OsStrExt as _, OsStringExt as _},
+        fs::{MetadataExt as _, PermissionsExt as _},
+    },
+    path::{Path, PathBuf},
+};
+
+/// The latest time that fits into the header of a tar archive.
+const TIME_MAX: i64 = 0o77_777_777_777;
+const PIECE: usize = 64 * 1024;
+
+/// A packed file or folder. The content stays on the disk until it is sent.
+#[derive(Debug)]
+pub struct PackedFiles {
+    pub digests: Packed,
+    /// See `LocalFiles::fingerprint`.
+    pub fingerprint: Digest,
+    /// Where the files really are, if a link leads out of the project folder.
+    pub outside: Option<PathBuf>,
+    pub is_folder: bool,
+    /// Whether the folder contains nothing that can be sent. Not used for a file.
+    pub is_empty: bool,
+    /// Entries that cannot be sent, such as sockets.
+    pub left_out: Vec<PathBuf>,
+    /// Files like `.env`, which often contain passwords.
+    pub private: Vec<PathBuf>,
+    entries: Vec<Entry>,
+    layer_bytes: u64,
+    /// The image's configuration, its manifest and its index.
+    documents: [String; 3],
+}
+
+#[derive(Debug)]
+struct Entry {
+    path: PathBuf,
+    name: Vec<u8>,
+    mode: u32,
+    owner: (u32, u32),
+    /// Seconds since 1970.
+    modified: u64,
+    what: What,
+}
+
+#[derive(Debug)]
+enum What {
+    File { bytes: u64 },
+    Folder,
+    Link { target: Vec<u8> },
+}
+
+/// Resolves a path that cluster.js names, like `./site`. The path is checked because it comes from a node, and a node must not be able to
+/// request arbitrary files.
+///
+/// # Errors
+/// The path leads out of the project folder, or into a folder with keys.
+pub fn place(folder: &Path, path: &str) -> Result<PathBuf, Failure> {
+    let inside = path.strip_prefix("./").filter(|inside| !inside.starts_with('/'));
+    match inside.filter(|inside| !inside.split('/').any(|part| part == ".." || part == OWN)) {
+        Some(inside) => Ok(folder.join(inside)),
+        None => Err(Failure::negative(format!("{path} cannot be sent to the cluster"))
+            .because(format!("`disco` sends only files in the folder of cluster.js, and none in {OWN}/"))),
+    }
+}
+
+impl PackedFiles {
+    /// `path`: the path as cluster.js names it. Returns `None` if there is nothing at this path.
+    ///
+    /// # Errors
+    /// A file cannot be read or must not be sent, or all files together are too large.
+    pub fn of(folder: &Path, path: &str) -> Result<Option<PackedFiles>, Failure> {
+        let own = fs::metadata(folder.join(OWN)).ok().map(|own| (own.dev(), own.ino()));
+        let mut found = Found { own, ..Found::default() };
+        let place = place(folder, path)?;
+        // If the path itself is a symbolic link, follow it, as Docker does.
+        let about = match fs::metadata(&place) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            about => about.map_err(|error| unreadable(&place, &error))?,
+        };
+        let refused = |error: io::Error| Failure::negative(format!("{path} cannot be sent to the cluster")).because(error.to_string());
+        let outside = outside(folder, &place).map_err(refused)?;
+        found.add(place, CONTENT.into(), &about, 0)?;
+        if found.bytes > LOCAL_FILES_BYTES_MAX {
+            let (bytes, max) = (size(found.bytes), size(LOCAL_FILES_BYTES_MAX));
+            return Err(Failure::negative(format!("{path} has {bytes}, and `disco apply` sends at most {max}"))
+                .hint("put the files into an image (`build`), or onto the node: into a volume or a folder with an absolute path"));
+        }
+        PackedFiles::pack(path, found, about.is_dir(), outside).map(Some)
+    }
+
+    /// What a container sees of a folder that does not exist.
+    ///
+    /// # Errors
+    /// As [`PackedFiles::of`].
+    pub fn empty(path: &str) -> Result<PackedFiles, Failure> {
+        let folder = Entry { path: path.into(), name: CONTENT.into(), mode: 0o755, owner: (0, 0), modified: 0, what: What::Folder };
+        PackedFiles::pack(path, Found { entries: vec![folder], ..Found::default() }, true, None)
+    }
+
+    fn pack(path: &str, found: Found, is_folder: bool, outside: Option<PathBuf>) -> Result<PackedFiles, Failure> {
+        let Found { entries, left_out, private, .. } = found;
+        let is_empty = entries.len() == 1;
+        let documents = Default::default();
+        let nothing = Packed { image: Digest::new([0; 32]), layer: Digest::new([0; 32]) };
+        let (digests, fingerprint, layer_bytes) = (nothing, nothing.layer, 0);
+        let mut packed =
+            PackedFiles { digests, fingerprint, outside, is_folder, is_empty, left_out, private, entries, layer_bytes, documents };
+        let hash = |is_exact| {
+            let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
+            let written = packed.write_layer(&mut layer, is_exact);
+            written.map(|()| layer).map_err(|error| Failure::negative(format!("cannot pack {path}")).caused_by(&error))
+        };
+        let (layer, fingerprint) = (hash(true)?, hash(false)?.digest());
+        packed.fingerprint = fingerprint;
+        packed.layer_bytes = layer.bytes;
+        packed.describe(layer.digest());
+        Ok(packed)
+    }
+
+    /// Whether these files have the content that the mount names, whatever their times are.
+    pub fn matches(mut self, mount: &LocalFiles) -> bool {
+        if let Some(fingerprint) = mount.fingerprint {
+            return fingerprint == self.fingerprint;
+        }
+        // Releases before log kind 8 gave all files to root, and derived each file's time from its content.
+        let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
+        let derived = self.entries.iter_mut().try_for_each(|entry| {
+            (entry.owner, entry.modified) = ((0, 0), 0);
+            if let What::File { bytes } = entry.what {
+                let mut content = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
+                io::copy(&mut File::open(&entry.path)?.take(bytes), &mut content)?;
+                let [a, b, c, d, ..] = *content.digest().bytes();
+                entry.modified = 1_000_000_000 + u64::from(u32::from_be_bytes([a, b, c, d])) % 500_000_000;
+            }
+            Ok(())
+        });
+        derived.and_then(|()| self.write_layer(&mut layer, true)).is_ok() && mount.packed.is_some_and(|old| old.layer == layer.digest())
+    }
+
+    /// Builds the documents that the OCI image specification requires in addition to the layer. The documents specify no platform, because
+    /// plain files work on all platforms.
+    fn describe(&mut self, layer: Digest) {
+        let bytes = self.layer_bytes;
+        let part = |text: &str| format!(r#"{{"digest":"{}","size":{}}}"#, digest_of(text), text.len());
+        let config = format!(r#"{{"rootfs":{{"type":"layers","diff_ids":["{layer}"]}}}}"#);
+        let layers = format!(r#"[{{"digest":"{layer}","size":{bytes}}}]"#);
+        let manifest = format!(r#"{{"schemaVersion":2,"config":{},"layers":{layers}}}"#, part(&config));
+        let index = format!(r#"{{"schemaVersion":2,"manifests":[{}]}}"#, part(&manifest));
+        self.digests = Packed { image: digest_of(&manifest), layer };
+        self.documents = [config, manifest, index];
+    }
+
+    /// Writes the image as an archive.
+    ///
+    /// # Errors
+    /// As write(2), or a file has changed since it was packed.
+    pub fn write(&self, to: impl Write) -> io::Result<()> {
+        let mut to = BufWriter::with_capacity(PIECE, to);
+        let file = |name: &str, bytes: u64, to: &mut BufWriter<_>| {
+            Header { name: name.as_bytes(), kind: Kind::File { bytes }, mode: 0o644, owner: (0, 0), modified: 0 }.write(to)
+        };
+        file("layer", self.layer_bytes, &mut to)?;
+        let mut layer = Hashing { to: &mut to, hash: Hash::new(&SHA256), bytes: 0 };
+        self.write_layer(&mut layer, true)?;
+        if layer.digest() != self.digests.layer {
+            return Err(changed());
+        }
+        to.write_all(padding(self.layer_bytes))?;
+        for (name, text) in ["config", "manifest", "index.json"].into_iter().zip(&self.documents) {
+            file(name, text.len() as u64, &mut to)?;
+            to.write_all(text.as_bytes())?;
+            to.write_all(padding(text.len() as u64))?;
+        }
+        to.write_all(&END)?;
+        to.flush()
+    }
+
+    /// Unless `is_exact`, the layer has no times, and does not say who the user is.
+    fn write_layer(&self, to: &mut impl Write, is_exact: bool) -> io::Result<()> {
+        let me = rustix::process::geteuid().as_raw();
+        for Entry { path, name, mode, owner, modified, what } in &self.entries {
+            let kind = match what {
+                What::File { bytes } => Kind::File { bytes: *bytes },
+                What::Folder => Kind::Folder,
+                What::Link { target } => Kind::Link { target },
+            };
+            let (owner, modified) = if is_exact { (*owner, *modified) } else { (if owner.0 == me { (0, 0) } else { *owner }, 0) };
+            Header { name, kind, mode: *mode, owner, modified }.write(to)?;
+            if let What::File { bytes } = what {
+                if io::copy(&mut File::open(path)?.take(*bytes), to)? != *bytes {
+                    return Err(changed());
+                }
+                to.write_all(padding(*bytes))?;
+            }
+        }
+        to.write_all(&END)
+    }
+}
+
+/// The owner and group that a file gets in a container. Larger numbers come from a directory service, and do not exist in a container
+/// without root.
+pub fn owner_of(about: &fs::Metadata) -> (u32, u32) {
+    [about.uid(), about.gid()].map(|id| if id <= u16::MAX.into() { id } else { 0 }).into()
+}
+
+fn changed() -> io::Error {
+    io::Error::other("its files have changed meanwhile; try again")
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> Failure {
+    Failure::negative(format!("cannot read {}", path.display())).caused_by(error)
+}
+
+/// The result of scanning a file or folder recursively.
+#[derive(Default)]
+struct Found {
+    /// The device and inode of `.disco`, which may be a link to a folder with another name.
+    own: Option<(u64, u64)>,
+    entries: Vec<Entry>,
+    left_out: Vec<PathBuf>,
+    private: Vec<PathBuf>,
+    bytes: u64,
+}
+
+impl Found {
+    fn add(&mut self, path: PathBuf, name: Vec<u8>, about: &fs::Metadata, depth: usize) -> Result<(), Failure> {
+        let failed = |error: io::Error| unreadable(&path, &error);
+        let refuse = |why: String| Err(Failure::negative(format!("cannot send {}", path.display())).because(why));
+        let mode = about.permissions().mode() & 0o7777;
+        let (kind, owner, modified) = (about.file_type(), owner_of(about), about.mtime().clamp(0, TIME_MAX).cast_unsigned());
+        if depth == LAYER_DEPTH_MAX {
+            return refuse(format!("folders are nested more than {LAYER_DEPTH_MAX} levels deep"));
+        }
+        // In a layer of an image, such a name means that another file is deleted (OCI image specification, "Whiteouts").
+        if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
+            return refuse("its name begins with `.wh.`".into());
+        }
+        if self.own == Some((about.dev(), about.ino())) {
+            return Ok(());
+        }
+        if kind.is_dir() {
+            let mut inside = fs::read_dir(&path).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)?;
+            inside.sort_by_key(fs::DirEntry::file_name);
+            self.entries.push(Entry { path, name: name.clone(), mode, owner, modified, what: What::Folder });
+            // Skip `.disco/` at every level: a subfolder may also be a project folder with its own keys.
+            inside.retain(|entry| !has_keys(&entry.path()));
+            for entry in inside {
+                let about = entry.metadata().map_err(|error| unreadable(&entry.path(), &error))?;
+                self.add(entry.path(), [&name, &b"/"[..], entry.file_name().as_bytes()].concat(), &about, depth + 1)?;
+            }
+        } else if kind.is_symlink() {
+            let target = fs::read_link(&path).map_err(failed)?.into_os_string().into_vec();
+            self.entries.push(Entry { path, name, mode: 0o777, owner, modified, what: What::Link { target } });
+        } else if kind.is_file() {
+            self.bytes += about.len();
+            if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".env")) {
+                self.private.push(path.clone());
+            }
+            self.entries.push(Entry { path, name, mode, owner, modified, what: What::File { bytes: about.len() } });
+        } else {
+            self.left_out.push(path);
+        }
+        Ok(())
+    }
+}
+
+/// A writer that computes the digest of the bytes that pass through it.
+struct Hashing<W> {
+    to: W,
+    hash: Hash,
+    bytes: u64,
+}
+
+impl<W> Hashing<W> {
+    fn digest(&self) -> Digest {
+        Digest::new(self.hash.clone().finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
+    }
+}
+
+impl<W: Write> Write for Hashing<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.to.write(bytes)?;
+        self.hash.update(&bytes[..written]);
+        self.bytes += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
+}
+
+fn digest_of(text: &str) -> Digest {
+    let mut hash = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
+    hash.hash.update(text.as_bytes());
+    hash.digest()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{
+        os::unix::fs::symlink,
+        process::{Command, Stdio},
+    };
+
+    fn write(path: &Path, text: &str) {
+        fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, text)).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o640)).unwrap();
+    }
+
+    /// A folder with a few files, written in the given order.
+    fn site(names: &[&str]) -> (tempfile::TempDir, PackedFiles) {
+        let folder = tempfile::tempdir().unwrap();
+        let site = folder.path().join("site");
+        names.iter().for_each(|name| write(&site.join(name), name));
+        symlink("a/index.html", site.join("link")).unwrap();
+        for folder in ["", "a"] {
+            fs::set_permissions(site.join(folder), fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        let packed = PackedFiles::of(folder.path(), "./site").unwrap().expect("it is there");
+        (folder, packed)
+    }
+
+    #[test]
+    fn the_same_files_have_the_same_fingerprint_for_ever() {
+        let long = format!("a/{}", "n".repeat(120));
+        let (folder, one) = site(&["a/index.html", "b", &long]);
+        let (other, _) = site(&[&long, "b", "a/index.html"]);
+        let then = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_700_000_000);
+        File::open(other.path().join("site/b")).unwrap().set_modified(then).unwrap();
+        let two = PackedFiles::of(other.path(), "./site").unwrap().expect("it is there");
+        assert!(one.fingerprint == two.fingerprint && one.digests != two.digests);
+        // If this digest changes, all services with such files restart after an upgrade of `disco`.
+        assert_eq!(one.fingerprint.to_string(), "sha256:56e8f1730a45367d80f682002bf24150408a1d597a27c870b68b07d7d05fbff8");
+        write(&folder.path().join("site/b"), "c");
+        File::open(folder.path().join("site/b")).unwrap().set_modified(then).unwrap();
+        let three = PackedFiles::of(folder.path(), "./site").unwrap().expect("it is there");
+        assert_ne!(one.fingerprint, three.fingerprint);
+        assert_eq!(one.write(io::sink()).unwrap_err().to_string(), changed().to_string());
+
+        let unpacked = folder.path().join("unpacked");
+        fs::create_dir(&unpacked).unwrap();
+        let tar = |archive: &Path| {
+            let status = Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&unpacked).stdin(Stdio::null()).status();
+            assert!(status.unwrap().success(), "{}", archive.display());
+        };
+        let archive = folder.path().join("image.tar");
+        three.write(File::create(&archive).unwrap()).unwrap();
+        tar(&archive);
+        tar(&unpacked.join("layer"));
+        let read = |name: &str| fs::read_to_string(unpacked.join(CONTENT).join(name)).unwrap();
+        assert_eq!([read("a/index.html"), read("link"), read("b"), read(&long)], ["a/index.html", "a/index.html", "c", &long]);
+        let about = fs::metadata(unpacked.join("content/b")).unwrap();
+        assert_eq!((about.mode() & 0o777, about.modified().unwrap()), (0o640, then));
+    }
+
+    #[test]
+    fn files_are_recognized_in_the_mounts_of_an_earlier_release() {
+        let folder = tempfile::tempdir().unwrap();
+        // f15b0fb3 has made this layer of the first text.
+        let layer = "sha256:d0df790f47d5ec4ba6c9de1d91ce7c4045d85a84d72b2968579de599105d93f9".parse().unwrap();
+        let mount = LocalFiles { packed: Some(Packed { image: layer, layer }), ..LocalFiles::new("./conf".into()) };
+        for (text, is_equal) in [("note\n", true), ("edit\n", false)] {
+            write(&folder.path().join("conf/note.txt"), text);
+            for (path, mode) in [("conf", 0o755), ("conf/note.txt", 0o644)] {
+                fs::set_permissions(folder.path().join(path), fs::Permissions::from_mode(mode)).unwrap();
+            }
+            assert_eq!(PackedFiles::of(folder.path(), "./conf").unwrap().unwrap().matches(&mount), is_equal);
+        }
+    }
+
+    #[test]
+    fn only_files_of_the_project_are_sent_and_not_its_keys() {
+        let folder = tempfile::tempdir().unwrap();
+        write(&folder.path().join(".disco/admin.key"), "secret");
+        write(&folder.path().join("a"), "a");
+        for path in ["./../x", "./a/../../x", ".//etc/passwd", "/etc/passwd", "./.disco", "./.disco/admin.key"] {
+            assert!(PackedFiles::of(folder.path(), path).is_err(), "{path}");
+        }
+        assert!(PackedFiles::of(folder.path(), "./missing").unwrap().is_none());
+        let all = PackedFiles::of(folder.path(), "./").unwrap().expect("it is there");
+        let names: Vec<&[u8]> = all.entries.iter().map(|entry| &entry.name[..]).collect();
+        assert_eq!(names, [&b"content"[..], b"content/a"]);
+        File::create(folder.path().join("large")).unwrap().set_len(LOCAL_FILES_BYTES_MAX + 1).unwrap();
+        let refused = PackedFiles::of(folder.path(), "./large").unwrap_err();
+        assert!(refused.what().starts_with("./large has 100"), "{}", refused.what());
+    }
+}
