@@ -3,10 +3,15 @@
 //! The search looks at imports between sibling modules. A folder and everything in it count as one module, so two folders that
 //! import each other are a circle, too. The folder's own file (`mod.rs`) and the modules in the folder may import each other: this is not
 //! reported as a circle.
+//!
+//! The folders of the six subjects do not count as modules, because subjects refer to each other: a service has volumes, and a volume its
+//! services. Their files count as siblings, so they still may form no circle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 type Path = Vec<String>;
+
+const SUBJECTS: [&str; 6] = ["cluster", "machines", "projects", "services", "volumes", "network"];
 
 /// The search follows at most this many re-exports in a row.
 const EXPORTS_MAX: usize = 8;
@@ -94,6 +99,7 @@ impl Modules {
         for (from, module) in &self.0 {
             for path in &module.uses {
                 let Some(to) = self.resolve(from, path, 0) else { continue };
+                let (from, to) = (self.without_subjects(from), self.without_subjects(&to));
                 let shared = from.iter().zip(&to).take_while(|(one, other)| one == other).count();
                 if let (Some(one), Some(other)) = (from.get(shared), to.get(shared)) {
                     let graph = graphs.entry(from[..shared].to_vec()).or_default();
@@ -103,6 +109,22 @@ impl Modules {
             }
         }
         graphs
+    }
+
+    /// Joins the name of a subject's folder with the next name. A layer has subjects if it has all six.
+    fn without_subjects(&self, path: &[String]) -> Path {
+        let mut names = Path::new();
+        for (index, name) in path.iter().enumerate() {
+            let is_in_subject = path[..index].split_last().is_some_and(|(folder, layer)| {
+                let exists = |subject: &&str| self.0.contains_key(&[layer, &[(*subject).to_owned()]].concat());
+                SUBJECTS.contains(&folder.as_str()) && SUBJECTS.iter().all(exists)
+            });
+            match names.last_mut() {
+                Some(folder) if is_in_subject => *folder = format!("{folder}/{name}"),
+                _ => names.push(name.clone()),
+            }
+        }
+        names
     }
 
     /// Resolves `path` as it appears in the module `from`. Returns the module that defines the item, or `None` if the definition is in
@@ -275,4 +297,11 @@ fn a_circle_is_found_however_it_is_written() {
         ("net/wire.rs", "use super::links;"),
     ];
     assert_eq!(circles(&files), ["net: net/api uses super::links, net/links uses super::Api"]);
+    // Subjects may use each other, but their files may not.
+    let names = SUBJECTS.map(|subject| format!("{subject}/mod.rs"));
+    let mut files: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "")).collect();
+    files.extend([("services/a.rs", "use crate::volumes::b;"), ("volumes/b.rs", "use crate::services::c;"), ("services/c.rs", "")]);
+    assert_eq!(circles(&files), [""; 0]);
+    files.push(("services/c.rs", "use super::a;"));
+    assert_eq!(circles(&files).len(), 1);
 }

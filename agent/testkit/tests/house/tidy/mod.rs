@@ -8,7 +8,7 @@ mod circles;
 
 use circles::Modules;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
@@ -212,6 +212,15 @@ fn source_files_begin_with_their_purpose() {
         }
     }
     assert_none("a source file must have one purpose, and its first comment must state it", broken);
+}
+
+#[test]
+fn a_folder_of_rust_source_has_at_most_25_entries() {
+    let sources = sources();
+    let folders: BTreeSet<&Path> = sources.iter().filter_map(|source| Path::new(&source.path).parent()).collect();
+    let count = |folder: &Path| fs::read_dir(Path::new(ROOT).join(folder)).expect("the folder has a source file").count();
+    let crowded = folders.into_iter().filter(|folder| count(folder) > 25).map(|folder| folder.display().to_string());
+    assert_none("these folders are too full to take in at a glance; sort their files into subfolders", crowded.collect());
 }
 
 #[test]
