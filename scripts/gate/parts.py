@@ -56,8 +56,8 @@ def fetch(name: str, script: str = "", *needs: str) -> Job:
 
 
 def scenes(name: str, command: str = "", *, after: Sequence[str] = (), needs: Sequence[str] = ()) -> Job:
-    """A program in ctl/tests/docker. Each makes its own network."""
-    return Job(name, f"ctl/tests/docker/{command or name}".split(), ["build", *after], [*WORLD, *needs], env=DEBUG)
+    """A program in ctl/tests/e2e. Each makes its own network."""
+    return Job(name, f"ctl/tests/e2e/{command or name}".split(), ["build", *after], [*WORLD, *needs], env=DEBUG)
 
 
 BUILD = "cargo build --workspace --bins --examples --tests --locked --message-format=json-render-diagnostics"
@@ -232,9 +232,9 @@ EXTRA = [
 
 
 def longer(name: str, job_name: str, command: str, *after: str) -> Job:
-    """A program in ctl/tests/docker, with the needs of this job of the gate."""
+    """A program in ctl/tests/e2e, with the needs of this job of the gate."""
     job = next(job for job in GATE if job.name == job_name)
-    return replace(job, name=f"long:{name}", command=f"ctl/tests/docker/{command}".split(), after=[*job.after, *after])
+    return replace(job, name=f"long:{name}", command=f"ctl/tests/e2e/{command}".split(), after=[*job.after, *after])
 
 
 # scripts/soak runs these.
