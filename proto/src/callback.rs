@@ -18,6 +18,8 @@ use smol::{
     channel::{Receiver, Sender},
 };
 
+use crate::explain::Cause;
+
 /// The first byte that a node sends when it calls back. No TLS record begins with this byte.
 pub(crate) const CALLBACK_GREETING: u8 = b'C';
 
@@ -54,10 +56,10 @@ impl Callbacks {
     ///
     /// # Errors
     /// The address cannot be reached.
-    pub async fn call_back(&self, address: &str, id: CallbackId) -> Result<(), String> {
+    pub async fn call_back(&self, address: &str, id: CallbackId) -> Result<(), Cause> {
         let mut socket = crate::dial::dial(address).await?;
         socket.write_all(&[&[CALLBACK_GREETING], id.as_slice()].concat()).await.map_err(|error| error.to_string())?;
-        self.0.made.0.send(socket).await.map_err(|error| error.to_string())
+        self.0.made.0.send(socket).await.map_err(|error| error.to_string().into())
     }
 
     /// Waits for the next connection opened by [`Callbacks::call_back`].
@@ -66,13 +68,13 @@ impl Callbacks {
     }
 
     /// Sends `id` to `requests`, and waits for the other node to call back. This function has no timeout, so the caller must apply one.
-    pub(crate) async fn request(&self, requests: &Sender<CallbackId>, id: CallbackId) -> Result<Async<TcpStream>, String> {
+    pub(crate) async fn request(&self, requests: &Sender<CallbackId>, id: CallbackId) -> Result<Async<TcpStream>, Cause> {
         let (sender, socket) = smol::channel::bounded(1);
         self.expected().insert(id, sender);
         let _expecting = Expecting(self, id);
-        let gone = "the node does not accept incoming connections, and its stream for callback requests has ended";
-        requests.send(id).await.map_err(|_| gone)?;
-        Ok(socket.recv().await.map_err(|_| gone)?)
+        let gone = || "the node does not accept incoming connections, and its stream for callback requests has ended".to_owned();
+        requests.send(id).await.map_err(|_| gone())?;
+        Ok(socket.recv().await.map_err(|_| gone())?)
     }
 
     /// Takes an accepted connection that begins with `CALLBACK_GREETING`, and passes it to the channel that is waiting for it.

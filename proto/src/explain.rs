@@ -30,6 +30,8 @@ impl From<String> for Cause {
     }
 }
 
+impl Error for Cause {}
+
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.words)

@@ -23,7 +23,10 @@ use std::{
 pub const SETTINGS: &str = "settings";
 
 /// Calls a function of the script with these arguments, and blocks. `None`: the script does not export it.
-pub type Functions = Box<dyn Fn(&str, Vec<Value>) -> Result<Option<Value>, String> + Send + Sync>;
+pub type Functions = Box<dyn Fn(&str, Vec<Value>) -> Result<Option<Value>, FunctionError> + Send + Sync>;
+
+/// The error of whatever runs the script, which this crate does not know.
+pub type FunctionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Creates, starts and ends the machines of one cluster. All calls block.
 pub struct ScriptProvider {
@@ -44,7 +47,7 @@ impl ScriptProvider {
     }
 
     fn optional(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, ProviderError> {
-        (self.functions)(function, args).map_err(|what| ProviderError::Answer { what })
+        (self.functions)(function, args).map_err(|error| ProviderError::Answer { what: error.to_string() })
     }
 
     /// `what`: what the provider cannot do without this function.

@@ -10,7 +10,7 @@ use disco_model::{
 };
 use disco_os::{helpers, plain_file, syscall};
 use std::{
-    io::Read,
+    io::{self, Read},
     net::{Ipv6Addr, SocketAddr, ToSocketAddrs},
     path::Path,
     time::Duration,
@@ -65,9 +65,10 @@ async fn addresses(seeds: &[String]) -> Vec<String> {
     all
 }
 
-async fn read(url: &str) -> Result<Vec<String>, String> {
+async fn read(url: &str) -> io::Result<Vec<String>> {
     let place = url.to_owned();
-    parse(&helpers::unblock(move || fetch(&place, TlsConfig::default())).await?.ok_or("there is no such list")?)
+    let text = helpers::unblock(move || fetch(&place, TlsConfig::default())).await?;
+    parse(&text.ok_or_else(|| io::Error::other("there is no such list"))?).map_err(io::Error::other)
 }
 
 fn parse(text: &str) -> Result<Vec<String>, String> {
@@ -77,21 +78,21 @@ fn parse(text: &str) -> Result<Vec<String>, String> {
 }
 
 /// `tls`: which certificates to trust for an https URL; by default those that browsers trust. `None`: there is no such list.
-fn fetch(url: &str, tls: TlsConfig) -> Result<Option<String>, String> {
+fn fetch(url: &str, tls: TlsConfig) -> io::Result<Option<String>> {
     let mut text = String::new();
     let most = SEED_LIST_BYTES_MAX as u64 + 1;
     if let Some(path) = url.strip_prefix("file://") {
-        plain_file::open(Path::new(path)).and_then(|file| file.take(most).read_to_string(&mut text)).map_err(|error| error.to_string())?;
+        plain_file::open(Path::new(path)).and_then(|file| file.take(most).read_to_string(&mut text))?;
     } else {
         let config = ureq::Agent::config_builder().https_only(true).timeout_global(Some(FETCH_TIMEOUT)).user_agent("disco");
         let mut answer = match config.tls_config(tls).build().new_agent().get(url).call() {
             Err(ureq::Error::StatusCode(404)) => return Ok(None),
-            answer => answer.map_err(|error| error.to_string())?,
+            answer => answer.map_err(io::Error::other)?,
         };
-        answer.body_mut().as_reader().take(most).read_to_string(&mut text).map_err(|error| error.to_string())?;
+        answer.body_mut().as_reader().take(most).read_to_string(&mut text)?;
     }
     if text.len() > SEED_LIST_BYTES_MAX {
-        return Err(format!("it is longer than {SEED_LIST_BYTES_MAX} bytes"));
+        return Err(io::Error::other(format!("it is longer than {SEED_LIST_BYTES_MAX} bytes")));
     }
     Ok(Some(text))
 }
@@ -142,8 +143,8 @@ mod tests {
     fn a_list_over_https_is_read_completely_or_refused_and_needs_a_trusted_server() {
         let (url, trusting, server) =
             https(vec!["# two\n10.0.0.1\n10.0.0.2:99\n".into(), "x".repeat(SEED_LIST_BYTES_MAX + 1), "10.0.0.3".into()]);
-        assert_eq!(fetch(&url, trusting.clone()), Ok(Some("# two\n10.0.0.1\n10.0.0.2:99\n".into())));
-        let too_long = fetch(&url, trusting.clone()).expect_err("a long answer is refused");
+        assert_eq!(fetch(&url, trusting.clone()).expect("the server answers").as_deref(), Some("# two\n10.0.0.1\n10.0.0.2:99\n"));
+        let too_long = fetch(&url, trusting.clone()).expect_err("a long answer is refused").to_string();
         assert!(too_long.contains("longer than"), "{too_long}");
         fetch(&url, TlsConfig::default()).expect_err("the server's certificate is not trusted");
         server.join().expect("the server has answered all requests");

@@ -14,6 +14,7 @@ pub mod cgroups;
 pub mod container;
 pub mod copies;
 pub mod docker;
+mod error;
 mod health;
 pub mod layers;
 pub mod lease;
@@ -33,6 +34,7 @@ mod volume_data;
 
 pub use cgroups::scope::group_of_tasks;
 pub use disco_model::services::runner::RUNNER_PID;
+pub use error::RunnerError;
 pub use tasks::orphans::end_recorded;
 
 use self::{
@@ -343,7 +345,7 @@ async fn serve(
                 let _ = messages.send(Message::Renew(wish)).await;
                 Ok(())
             }
-            Err(why) => disco_os::frame::send(&mut &*stream, &Renewal::Refused(why)).await,
+            Err(error) => disco_os::frame::send(&mut &*stream, &Renewal::Refused(error.into())).await,
         },
         Ok(Some(Request::Call { .. }) | None) => Ok(()),
         Err(error) => Err(error),

@@ -12,6 +12,7 @@
 //! machine where Disco is installed as a system service, the runner runs as root, so root may request a renewal but the daemon may not.
 
 use super::{task_logs::output::Output, tasks::watch};
+use crate::error::RunnerError;
 use disco_model::services::runner::Renewal;
 use disco_os::{frame, helpers, probe, process, syscall};
 use futures_lite::FutureExt;
@@ -57,13 +58,13 @@ impl Wish {
     /// # Errors
     /// The caller is not allowed to choose the runner's program, or the program does not run on this machine. The message is meant for the
     /// user.
-    pub async fn new(asker: Arc<Async<UnixStream>>, program: PathBuf) -> Result<Wish, String> {
-        let caller = rustix::net::sockopt::socket_peercred(&*asker).map_err(|error| error.to_string())?.uid.as_raw();
+    pub async fn new(asker: Arc<Async<UnixStream>>, program: PathBuf) -> Result<Wish, RunnerError> {
+        let caller = rustix::net::sockopt::socket_peercred(&*asker).map_err(io::Error::from)?.uid.as_raw();
         if ![0, syscall::effective_uid()].contains(&caller) {
-            return Err(format!("user {caller} may not choose the program that runs the tasks"));
+            return Err(format!("user {caller} may not choose the program that runs the tasks").into());
         }
         let path = program.clone();
-        let said = helpers::unblock(move || probe::answer_of(&path, &["runner", "--check"])).await.map_err(|error| error.to_string())?;
+        let said = helpers::unblock(move || probe::answer_of(&path, &["runner", "--check"])).await?;
         if said == FORM {
             Ok(Wish { program, asker, asked: Instant::now() })
         } else {

@@ -525,8 +525,8 @@ impl Supervisor {
                 }
                 is_over
             }
-            Err(why) => {
-                self.remove(number, TaskEvent::NotStarted { why }).await;
+            Err(error) => {
+                self.remove(number, TaskEvent::NotStarted { why: error.into() }).await;
                 self.when_idle();
                 true
             }
@@ -579,7 +579,7 @@ impl Supervisor {
         let (messages, is_service) = (self.messages.clone(), !self.ends_idle);
         let watch = async move {
             if let Some(building) = building {
-                let built = building.finish(opened, || !watched.wishes.is_empty()).await;
+                let built = building.finish(opened, || !watched.wishes.is_empty()).await.map_err(String::from);
                 let failed = built.is_err();
                 let _ = messages.send(Message::Built { number, call, built }).await;
                 if failed {

@@ -41,9 +41,9 @@ pub(super) async fn serve(
     // A folder of the node can only be copied. For other work, `path_of` refuses its name.
     let of_node = Some(name).filter(|name| name.starts_with('/') && work == VolumeWork::Copy);
     let name = if of_node.is_some() { NODE_FOLDER } else { name };
-    let path = match provided.and_then(|()| folders::path_of(runner, cluster, name, number)) {
+    let path = match provided.and_then(|()| Ok(folders::path_of(runner, cluster, name, number)?)) {
         Ok(path) => path,
-        Err(why) => return frame::send(&mut &*stream, &VolumeAnswer::Refused(why)).await,
+        Err(error) => return frame::send(&mut &*stream, &VolumeAnswer::Refused(error.into())).await,
     };
     let answer = match work {
         VolumeWork::Look => {

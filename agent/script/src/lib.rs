@@ -27,7 +27,7 @@ mod spec;
 pub use child::child_main;
 pub use error::ScriptError;
 pub use frame::{Arg, Home, Modules};
-pub use host::{Declared, Exports, HostOps, Limits, ProviderModule, ProviderScript, ScriptHost, ScriptOptions};
+pub use host::{Declared, Exports, HostOps, Limits, ProviderModule, ProviderScript, ProviderScriptError, ScriptHost, ScriptOptions};
 pub use modules::{CALLERS_ENV, ModuleError, is_built_in, read_file, resolve};
 pub use spec::{
     SpecError,

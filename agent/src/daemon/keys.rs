@@ -24,6 +24,16 @@ pub(super) enum KeysError {
     File(#[from] FilesError),
     #[error("the keyring does not belong to this cluster")]
     Keyring(#[source] PkiError),
+    #[error(transparent)]
+    Renewal(PkiError),
+    #[error("the node has no certificate")]
+    NoCertificate,
+    #[error("the present certificate does not belong to a node")]
+    NotOfNode,
+    #[error("no leader is known")]
+    NoLeader,
+    #[error("{}", .0.message())]
+    Leader(Box<tonic::Status>),
 }
 
 #[derive(Clone)]
@@ -89,7 +99,8 @@ impl Keys {
                         api.replica.report(Input::CertificateStatus(self.trust.certificate_status()));
                         CHECK_INTERVAL
                     }
-                    Err(why) => {
+                    Err(error) => {
+                        let why = error.to_string();
                         if why != last_reason {
                             log::warn!("cannot renew the node's certificate yet: {why}");
                             last_reason = why;
@@ -112,19 +123,19 @@ impl Keys {
         }
     }
 
-    async fn renew(&self, api: &Api, csr: &[u8]) -> Result<(), String> {
-        let own = self.trust.identity().ok_or("the node has no certificate")?;
-        let Subject::Node(node) = own.subject else { return Err("the present certificate does not belong to a node".into()) };
+    async fn renew(&self, api: &Api, csr: &[u8]) -> Result<(), KeysError> {
+        let own = self.trust.identity().ok_or(KeysError::NoCertificate)?;
+        let Subject::Node(node) = own.subject else { return Err(KeysError::NotOfNode) };
         // A manager signs its own certificate. Any other node asks the leader.
         let certificate = match self.trust.renew(node, &own.public_key, csr) {
             Ok(certificate) => certificate,
             Err(PkiError::NoKeyring) => {
-                let (leader, address) = api.authorizer.leader().ok_or("no leader is known")?;
-                api.peers.renew(leader, &address, csr.to_vec()).await.map_err(|status| status.message().to_owned())?
+                let (leader, address) = api.authorizer.leader().ok_or(KeysError::NoLeader)?;
+                api.peers.renew(leader, &address, csr.to_vec()).await.map_err(|status| KeysError::Leader(status.into()))?
             }
-            Err(other) => return Err(other.to_string()),
+            Err(other) => return Err(KeysError::Renewal(other)),
         };
-        let certificates = self.trust.install_renewed(&certificate).map_err(|error| error.to_string())?;
-        self.files.save_own(&certificates).map_err(|error| error.to_string())
+        let certificates = self.trust.install_renewed(&certificate).map_err(KeysError::Renewal)?;
+        Ok(self.files.save_own(&certificates)?)
     }
 }

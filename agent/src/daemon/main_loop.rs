@@ -182,7 +182,7 @@ impl Pump {
             Effect::SetDns { id, call } => drop(helpers::unblock({
                 let handle = self.handle.clone();
                 move || {
-                    let outcome = dns::carry_out(&call, &|expression| evaluate(&handle, expression));
+                    let outcome = dns::carry_out(&call, &|expression| evaluate(&handle, expression)).map_err(String::from);
                     handle.report(Input::DnsSet { id, name: call.name, addresses: call.addresses, outcome });
                 }
             })),

@@ -41,7 +41,7 @@ impl Machines {
             Machines::Script { cluster, own_address } => (*cluster, own_address.clone()),
         };
         let outcome = provider_script::with(script, cluster, |script| {
-            let provider = ScriptProvider::new(Box::new(move |function, args| script.call(function, args)), cluster, own_address);
+            let provider = ScriptProvider::new(Box::new(move |function, args| Ok(script.call(function, args)?)), cluster, own_address);
             disco_provider::carry_out(&provider, call)
         });
         outcome.unwrap_or_else(|why| Provided::Failed { why, final_: false })

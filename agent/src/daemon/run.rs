@@ -57,7 +57,10 @@ use disco_core::logic::{
     seal::Sealer,
 };
 use disco_model::{
-    base::ids::{ClusterId, NodeId},
+    base::{
+        error_chain::with_causes,
+        ids::{ClusterId, NodeId},
+    },
     cluster::{condition::Condition, node::OnStop},
     io::{Input, Keyring, Restored},
     problem::JOIN_AGAIN,
@@ -438,8 +441,9 @@ fn begin(
         None => None,
     };
     let replica_handle = handle.clone();
-    let completion = move |result: Result<u64, String>| {
-        replica_handle.report(result.map_or_else(|why| Input::StoreFailed { why }, |number| Input::Persisted { number }));
+    let completion = move |result: Result<u64, store::StoreError>| {
+        replica_handle
+            .report(result.map_or_else(|error| Input::StoreFailed { why: with_causes(&error) }, |number| Input::Persisted { number }));
     };
     let store = store.map(|store| store::spawn(store, Box::new(completion))).transpose();
     let store = store.map_err(|error| RunError::System("start the store's thread", error))?;

@@ -252,7 +252,7 @@ impl<'a> Source<'a> {
             let (folder, path) = (context.folder.as_path(), context.folder.join(name.trim_start_matches("./")));
             let build = match plan.builds.get(name) {
                 Some(json) => {
-                    let read = serde_json::from_str(json).map_err(|error| error.to_string()).and_then(|value| Build::read(&value));
+                    let read = serde_json::from_str(json).map_err(|error| error.to_string()).and_then(|value| Ok(Build::read(&value)?));
                     let unknown = |why| Failure::negative(format!("cannot build the image {name}")).because(why);
                     Some(read.map_err(|why| unknown(why).hint("use a `disco` that is as new as the cluster"))?.1)
                 }

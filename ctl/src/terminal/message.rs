@@ -4,7 +4,10 @@
 //! it), and `hint:` says what to do next. All of them are sentences written for people, never the debug output of a value.
 
 use super::text::{Paint, harmless};
-use disco_model::{base::codes::Coded, refusal::Reason};
+use disco_model::{
+    base::{codes::Coded, error_chain::with_causes},
+    refusal::Reason,
+};
 use std::{error::Error, fmt::Write as _};
 
 /// The exit status of the process.
@@ -191,6 +194,32 @@ impl Failure {
             line(paint.green("hint:"), hint, "  ");
         }
         text
+    }
+}
+
+/// Why a program that a command runs, such as `tar` or `docker`, has failed. [`Failure::because`] shows it on one line.
+#[derive(Debug, thiserror::Error)]
+pub enum ProgramError {
+    #[error("cannot run {program}")]
+    Start { program: String, source: std::io::Error },
+    #[error("cannot read the archive")]
+    Archive(#[source] std::io::Error),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// How it has ended, or what it has said. It is only shown.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<String> for ProgramError {
+    fn from(why: String) -> ProgramError {
+        ProgramError::Other(why)
+    }
+}
+
+impl From<ProgramError> for String {
+    fn from(error: ProgramError) -> String {
+        with_causes(&error)
     }
 }
 

@@ -11,6 +11,7 @@ use crate::v1;
 use disco_model::{
     base::{
         codec,
+        digest::DigestError,
         ids::{MemberId, NodeId, RequestId},
         limits,
     },
@@ -85,14 +86,14 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
             volume(VolumeChange::FromCopy { name, node: node_id(&node)?, repository, import, at_ms })
         }
         Wire::ImageSet(set) => {
-            let digest = set.digest.parse().map_err(|why: String| refuse("invalid", why))?;
+            let digest = set.digest.parse().map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
             let architectures = (!set.architectures.is_empty()).then(|| set.architectures.into_iter().collect());
             Op::Command(Command::ImageSet { name: set.name, digest, bytes: set.bytes, architectures })
         }
         Wire::BuildStart(start) => Op::Command(Command::BuildStart(build_order(&start)?.into())),
         Wire::ServiceRun(service) => Op::Command(Command::ServiceRun(service.name)),
         Wire::ServiceImage(v1::ServiceImage { service, name, digest }) => {
-            let digest = digest.parse().map_err(|why: String| refuse("invalid", why))?;
+            let digest = digest.parse().map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
             Op::Command(Command::ServiceImage { service, image: Image { name, digest: Some(digest) } })
         }
         Wire::ImageRemove(remove) => Op::Command(Command::ImageRemove(remove.name)),

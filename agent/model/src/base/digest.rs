@@ -42,15 +42,33 @@ impl fmt::Debug for Digest {
 }
 
 impl FromStr for Digest {
-    type Err = String;
+    type Err = DigestError;
 
     /// Accepts `sha256:` with 64 lower-case hex digits (OCI image specification, "Descriptors").
-    fn from_str(text: &str) -> Result<Digest, String> {
+    fn from_str(text: &str) -> Result<Digest, DigestError> {
         let digits = text.strip_prefix("sha256:").filter(|digits| digits.len() == 64 && !digits.contains(|c: char| c.is_ascii_uppercase()));
         let mut bytes = [0; 32];
         match digits.map(|digits| hex::decode_to_slice(digits, &mut bytes)) {
             Some(Ok(())) => Ok(Digest(bytes)),
-            _ => Err(format!("`{text}` is not a SHA-256 digest")),
+            _ => Err(DigestError(text.into())),
         }
+    }
+}
+
+/// This text is not a digest.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DigestError(String);
+
+impl fmt::Display for DigestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}` is not a SHA-256 digest", self.0)
+    }
+}
+
+impl core::error::Error for DigestError {}
+
+impl From<DigestError> for String {
+    fn from(error: DigestError) -> String {
+        format!("{error}")
     }
 }

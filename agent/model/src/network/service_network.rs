@@ -10,6 +10,7 @@ use crate::{
     services::service::{ServiceSpec, is_name},
 };
 use alloc::{format, string::String};
+use core::fmt;
 
 /// The kernel's limit.
 pub const HOST_NAME_BYTES_MAX: usize = 64;
@@ -85,38 +86,70 @@ impl ServiceSpec {
     /// Checks the network options of the service with this full name.
     ///
     /// # Errors
-    /// A message for the user.
-    pub fn check_network(&self, name: &str) -> Result<(), String> {
+    /// The first option that is wrong.
+    pub fn check_network(&self, name: &str) -> Result<(), ServiceNetworkError> {
         let project = Project::of(name);
         if self.network_owner().is_some_and(|owner| owner == name || !project.owns(owner) || !is_name(&project.short_name(owner))) {
-            return Err("`network` must name another service of its project".into());
+            return Err(ServiceNetworkError::Owner);
         }
         if self.links.is_some() && self.network_options().is_some_and(|options| options.mode.is_some()) {
             return Err(match self.network_owner() {
-                Some(owner) => format!("its network is that of `{}`, so give the link to that service", project.short_name(owner)),
-                None => "its `network` is \"none\", so it can have no links".into(),
+                Some(owner) => ServiceNetworkError::LinksInShared { owner: project.short_name(owner).into() },
+                None => ServiceNetworkError::LinksWithoutNetwork,
             });
         }
         if self.networks.is_some() && !self.has_address() {
-            return Err("only a container with a network of its own can have `networks`; use `links`".into());
+            return Err(ServiceNetworkError::NoOwnNetwork);
         }
         if self.network_names().count() > LINKS_PER_SERVICE_MAX {
-            return Err(format!("at most {LINKS_PER_SERVICE_MAX} networks"));
+            return Err(ServiceNetworkError::TooManyNetworks);
         }
         for (network, names) in self.networks.iter().flatten() {
             let short = network.split_once('/').filter(|(project, _)| is_name(project)).map_or(network.as_str(), |(_, short)| short);
             let is_plain = short.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
             if !is_plain || !(1..=NETWORK_NAME_BYTES_MAX).contains(&short.len()) {
-                return Err(format!("a network's name has 1 to {NETWORK_NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"));
+                return Err(ServiceNetworkError::NetworkName);
             }
             if names.len() > LINKS_PER_SERVICE_MAX || !names.iter().all(|name| is_link_name(name)) {
-                let rule = format!("each of 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`");
-                return Err(format!("it has at most {LINKS_PER_SERVICE_MAX} names in network `{short}`, {rule}"));
+                return Err(ServiceNetworkError::Aliases { network: short.into() });
             }
         }
         match self.ports.iter().find(|port| port.at.is_some() && port.address().is_none()) {
-            Some(port) => Err(format!("`at` of port {} is no IP address", port.port)),
+            Some(port) => Err(ServiceNetworkError::PortAddress { port: port.port }),
             None => Ok(()),
         }
     }
 }
+
+/// What is wrong with a service's network options.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ServiceNetworkError {
+    Owner,
+    LinksInShared { owner: String },
+    LinksWithoutNetwork,
+    NoOwnNetwork,
+    TooManyNetworks,
+    NetworkName,
+    Aliases { network: String },
+    PortAddress { port: u16 },
+}
+
+impl fmt::Display for ServiceNetworkError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Owner => f.write_str("`network` must name another service of its project"),
+            Self::LinksInShared { owner } => write!(f, "its network is that of `{owner}`, so give the link to that service"),
+            Self::LinksWithoutNetwork => f.write_str("its `network` is \"none\", so it can have no links"),
+            Self::NoOwnNetwork => f.write_str("only a container with a network of its own can have `networks`; use `links`"),
+            Self::TooManyNetworks => write!(f, "at most {LINKS_PER_SERVICE_MAX} networks"),
+            Self::NetworkName => write!(f, "a network's name has 1 to {NETWORK_NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"),
+            Self::Aliases { network } => {
+                let rule = format!("each of 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`");
+                write!(f, "it has at most {LINKS_PER_SERVICE_MAX} names in network `{network}`, {rule}")
+            }
+            Self::PortAddress { port } => write!(f, "`at` of port {port} is no IP address"),
+        }
+    }
+}
+
+impl core::error::Error for ServiceNetworkError {}

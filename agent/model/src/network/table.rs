@@ -4,7 +4,7 @@
 //! and its machine. Services get the rest in blocks of 16.
 
 use crate::base::ids::{NodeId, TaskNumber};
-use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::{fmt, net::Ipv4Addr, ops::Range};
 use minicbor::{Decode, Encode};
 
@@ -19,6 +19,18 @@ pub const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 pub const RANGE_RULE: &str = "`network_range` is a private IPv4 network of 16 bits, like \"10.88.0.0/16\"";
 
+/// This text is not a range for the cluster's network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NetworkRangeError(String);
+
+impl fmt::Display for NetworkRangeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{RANGE_RULE}, not \"{:.40}\"", self.0)
+    }
+}
+
+impl core::error::Error for NetworkRangeError {}
+
 /// An IPv4 address.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(transparent)]
@@ -28,10 +40,10 @@ impl Address {
     /// Reads a range like `10.88.0.0/16`.
     ///
     /// # Errors
-    /// A message for the user.
-    pub fn parse_range(text: &str) -> Result<Address, String> {
+    /// The text breaks [`RANGE_RULE`].
+    pub fn parse_range(text: &str) -> Result<Address, NetworkRangeError> {
         let range = text.strip_suffix("/16").and_then(|first| first.parse::<Ipv4Addr>().ok()).map(Address::from);
-        range.filter(|range| range.is_range()).ok_or_else(|| format!("{RANGE_RULE}, not \"{text:.40}\""))
+        range.filter(|range| range.is_range()).ok_or_else(|| NetworkRangeError(text.into()))
     }
 
     /// Whether a range may begin here. It must hide no host of the internet (RFC 1918, RFC 6598, RFC 2544).

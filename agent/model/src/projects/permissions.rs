@@ -67,6 +67,28 @@ impl Permission {
     }
 }
 
+/// A deploy certificate lacks a permission.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PermissionError {
+    pub permission: Permission,
+    /// A sentence that says what needs it.
+    what: String,
+}
+
+impl fmt::Display for PermissionError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.permission.missing(&self.what))
+    }
+}
+
+impl core::error::Error for PermissionError {}
+
+impl From<PermissionError> for String {
+    fn from(error: PermissionError) -> String {
+        format!("{error}")
+    }
+}
+
 /// A set of permissions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
@@ -100,8 +122,8 @@ impl Rights {
 
     /// # Errors
     /// See [`Permission::missing`].
-    pub fn need(self, permission: Permission, what: impl FnOnce() -> String) -> Result<(), String> {
-        if self.has(permission) { Ok(()) } else { Err(permission.missing(&what())) }
+    pub fn need(self, permission: Permission, what: impl FnOnce() -> String) -> Result<(), PermissionError> {
+        if self.has(permission) { Ok(()) } else { Err(PermissionError { permission, what: what() }) }
     }
 
     /// The first thing that the service gets of its node without a permission, and that permission. Leaves out `external`: whether an
@@ -120,14 +142,14 @@ impl Rights {
     ///
     /// # Errors
     /// See [`Permission::missing`].
-    pub fn check_service(self, full_name: &str, spec: &ServiceSpec, address: Option<&str>) -> Result<(), String> {
+    pub fn check_service(self, full_name: &str, spec: &ServiceSpec, address: Option<&str>) -> Result<(), PermissionError> {
         let project = Project::of(full_name);
         let name = project.short_name(full_name);
         if spec.deploy.is_some() {
             self.need(Permission::Cluster, || "cluster.deploy() gives out a deploy certificate".into())?;
         }
         if let Some((permission, right)) = self.lacks(spec) {
-            return Err(permission.missing(&format!("service `{name}` {right}")));
+            return Err(PermissionError { permission, what: format!("service `{name}` {right}") });
         }
         // A host name can lead to any address later.
         let may_be_node = |new: &str| !new.parse::<SocketAddr>().is_ok_and(|new| !is_of_node(new.ip()));

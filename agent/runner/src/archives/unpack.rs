@@ -106,7 +106,7 @@ impl Layer {
     fn parse(mut arguments: impl Iterator<Item = OsString>) -> io::Result<Layer> {
         let folder = arguments.next().map(PathBuf::from);
         let texts: Vec<String> = arguments.filter_map(|argument| argument.into_string().ok()).collect();
-        let digests: Result<Vec<Digest>, String> = texts.iter().skip(1).map(|text| text.parse()).collect();
+        let digests: Result<Vec<Digest>, _> = texts.iter().skip(1).map(|text| text.parse()).collect();
         match (folder, texts.first().and_then(|bytes| bytes.parse().ok()), digests) {
             (Some(folder), Some(bytes), Ok(digests)) if !digests.is_empty() => {
                 Ok(Layer { folder, bytes, digest: digests[0], below: digests[1..].to_vec() })

@@ -6,6 +6,7 @@
 //! error message for the user instead. On success, the child executes the image's program, which closes its end of the connection.
 
 use super::plan::{Plan, Process};
+use crate::error::RunnerError;
 use async_io::Timer;
 use disco_model::{network::table::Address, services::task::TaskNumber};
 use disco_os::frame;
@@ -122,7 +123,7 @@ pub(crate) const BUILT: u8 = 0;
 ///
 /// # Errors
 /// The reason why the child has failed.
-pub(super) async fn built(from: &Async<UnixStream>) -> Result<(), String> {
+pub(super) async fn built(from: &Async<UnixStream>) -> Result<(), RunnerError> {
     let mut text = vec![0];
     if (&*from).read_exact(&mut text).await.is_err() {
         return Err("the process that builds it has ended".into());
@@ -131,7 +132,7 @@ pub(super) async fn built(from: &Async<UnixStream>) -> Result<(), String> {
         return Ok(());
     }
     let _ = from.take(ANSWER_BYTES_MAX).read_to_end(&mut text).await;
-    Err(String::from_utf8_lossy(&text).into_owned())
+    Err(String::from_utf8_lossy(&text).into_owned().into())
 }
 
 /// Waits until the child has executed the program. If that takes very long, the program counts as started. The child then writes any
@@ -139,7 +140,7 @@ pub(super) async fn built(from: &Async<UnixStream>) -> Result<(), String> {
 ///
 /// # Errors
 /// The reason why the child has failed.
-pub(super) async fn answer(from: UnixStream) -> Result<(), String> {
+pub(super) async fn answer(from: UnixStream) -> Result<(), RunnerError> {
     let mut text = Vec::new();
     if let Ok(from) = Async::new(from) {
         let read = async {
@@ -152,5 +153,5 @@ pub(super) async fn answer(from: UnixStream) -> Result<(), String> {
         };
         read.or(late).await;
     }
-    if text.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&text).into_owned()) }
+    if text.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&text).into_owned().into()) }
 }

@@ -7,7 +7,6 @@ use super::{
     channel,
     channel::Errand,
     confinement::become_process,
-    error::cannot,
     network::{link_rules, veth},
     plan::{Network, Plan},
     relay,
@@ -16,6 +15,7 @@ use super::{
     security::apparmor,
     terminal,
 };
+use crate::error::{RunnerError, cannot};
 use disco_os::{syscall, syscall::Fork};
 use rustix::{
     process::{Pid, PidfdFlags, pidfd_open},
@@ -64,7 +64,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         Errand::Terminal => terminal::read(),
         Errand::Try(folder) => attempt(&folder).map(|()| exit(0)),
     };
-    let Err(why) = done;
+    let Err(why) = done.map_err(String::from);
     // The runner waits only a few seconds for an error message. If it has stopped waiting, write to the standard error, which goes to
     // the task's log.
     if (&control).write_all(why.as_bytes()).is_err() {
@@ -76,7 +76,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
 /// Enters the container and forks. On success, this function returns only in the forked process. The original process, which the runner
 /// tracks, waits until the forked process exits. Without the rights of root, a process must be in the container's user namespace before it
 /// may enter the other namespaces.
-fn enter_as_user(first: u32) -> Result<(), String> {
+fn enter_as_user(first: u32) -> Result<(), RunnerError> {
     enter(first, ThreadNameSpaceType::USER | ThreadNameSpaceType::PROCESS_ID)?;
     // Inside the container, its first process has pid 1, but this process still sees the node's pids.
     let container = i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;
@@ -87,7 +87,7 @@ fn enter_as_user(first: u32) -> Result<(), String> {
     move_into_thread_name_spaces(container.as_fd(), ALL).map_err(cannot("enter the container"))
 }
 
-fn build(plan: &Plan, control: &UnixStream) -> Result<Infallible, String> {
+fn build(plan: &Plan, control: &UnixStream) -> Result<Infallible, RunnerError> {
     // The cgroup namespace cannot be created earlier, because the current group of this process becomes the root of the namespace.
     syscall::new_cgroup_namespace().map_err(cannot("separate its control group from the node"))?;
     if let Network::Own { address, address_6 } = plan.root.network {
@@ -128,8 +128,8 @@ fn silence() -> io::Result<File> {
 }
 
 /// `first`: the id of the container's first process, as this process sees it.
-fn enter(first: u32, namespaces: ThreadNameSpaceType) -> Result<(), String> {
+fn enter(first: u32, namespaces: ThreadNameSpaceType) -> Result<(), RunnerError> {
     let pid = i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;
     let entered = pidfd_open(pid, PidfdFlags::empty()).and_then(|process| move_into_thread_name_spaces(process.as_fd(), namespaces));
-    entered.map_err(|error| cannot("enter the container")(io::Error::from(error)))
+    entered.map_err(cannot("enter the container"))
 }

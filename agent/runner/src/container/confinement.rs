@@ -1,6 +1,7 @@
 //! Drops the rights that a process in a container must not have, and then executes the image's program.
 
-use super::{error::cannot, plan::Process, security::seccomp, users::Who};
+use super::{plan::Process, security::seccomp, users::Who};
+use crate::error::{RunnerError, cannot};
 use disco_model::services::container_options::{LIMITS, Limit, OPEN_FILES_MAX};
 use disco_os::{
     syscall,
@@ -33,7 +34,7 @@ const RESOURCES: [Resource; LIMITS.len()] = {
 const NO_CHILD: u32 = i32::MAX.cast_unsigned();
 
 /// Returns only if something fails.
-pub(crate) fn become_process(process: &Process) -> String {
+pub(crate) fn become_process(process: &Process) -> RunnerError {
     let who = match confine(process) {
         Ok(who) => who,
         Err(why) => return why,
@@ -51,7 +52,7 @@ pub(crate) fn become_process(process: &Process) -> String {
     run(process, &who)
 }
 
-fn confine(process: &Process) -> Result<Who, String> {
+fn confine(process: &Process) -> Result<Who, RunnerError> {
     let who = Who::of(process)?;
     set_limits(process)?;
     drop_capabilities(process.capabilities).map_err(cannot("give up its capabilities"))?;
@@ -76,7 +77,7 @@ fn confine(process: &Process) -> Result<Who, String> {
     Ok(who)
 }
 
-fn set_limits(process: &Process) -> Result<(), String> {
+fn set_limits(process: &Process) -> Result<(), RunnerError> {
     let wrong = || cannot("set its limits");
     for (name, resource) in LIMITS.into_iter().zip(RESOURCES) {
         let Some(limit) = process.limits.get(name) else { continue };
@@ -112,7 +113,7 @@ fn drop_capabilities(kept: u64) -> Result<(), Errno> {
 }
 
 /// Looks up the program inside the image, as a shell would, and executes it. Returns only if that fails.
-fn run(process: &Process, who: &Who) -> String {
+fn run(process: &Process, who: &Who) -> RunnerError {
     let mut environment = process.environment.clone();
     if !environment.iter().any(|variable| variable.starts_with("HOME=")) {
         environment.push(format!("HOME={}", who.home));
@@ -133,20 +134,21 @@ fn run(process: &Process, who: &Who) -> String {
         match error.kind() {
             ErrorKind::NotFound if !Path::new(&*shown).exists() => {}
             ErrorKind::NotFound => {
-                return format!("cannot run {shown}: the interpreter named in its first line, or its loader, is not in the image");
+                return format!("cannot run {shown}: the interpreter named in its first line, or its loader, is not in the image").into();
             }
             // Like a shell, try the next folder, which may have an executable file of that name.
             ErrorKind::PermissionDenied => failed = failed.or(Some(format!("cannot run {shown}: user {} may not execute it", who.uid))),
             _ if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) => {
                 return format!(
                     "cannot run {shown}: it is made for another kind of processor, or is a script whose first line names no program"
-                );
+                )
+                .into();
             }
-            _ => return format!("cannot run {shown}: {error}"),
+            _ => return cannot(format!("run {shown}"))(error),
         }
     }
-    failed.unwrap_or_else(|| match name.contains('/') {
+    RunnerError::Other(failed.unwrap_or_else(|| match name.contains('/') {
         true => format!("cannot run {name}: there is no such file in the image"),
         false => format!("`{name}` is in none of the folders of the image's PATH ({path})"),
-    })
+    }))
 }

@@ -1,13 +1,12 @@
 //! Runs an additional program in a container, for `disco exec`.
 
 use super::{
-    channel,
-    channel::Errand,
-    error::cannot,
+    channel::{self, Errand},
     helper,
     plan::{Plan, single_command},
 };
 use crate::{
+    error::{RunnerError, cannot},
     record::TaskFile,
     setup::{context, context::BESIDE},
 };
@@ -55,7 +54,7 @@ pub(crate) fn start_beside(
     terminal: Option<&str>,
     stdio: [&File; 3],
     group: &mut Option<PathBuf>,
-) -> Result<u32, String> {
+) -> Result<u32, RunnerError> {
     let (Some(container), Some(image)) = (&task.order.spec.container, &task.image) else { return Err("it is not a container".into()) };
     let process =
         Plan::new(image, &task.order, &order.secrets, container, node, &rustix::system::uname().nodename().to_string_lossy())?.process;
@@ -80,7 +79,7 @@ pub(crate) fn start_beside(
     })?;
     let pid = child.pid;
     context::spare_nothing(pid);
-    let begun = child.release().map_err(|failure| format!("cannot enter the container: {}", failure.source));
+    let begun = child.release().map_err(|failure| cannot("enter the container")(failure.source));
     drop(program);
     begun?;
     // In its own namespace, the first process of a container has pid 1.
@@ -90,7 +89,8 @@ pub(crate) fn start_beside(
         false => Errand::Enter { first, process },
     };
     let sent = channel::send(&control, &errand);
-    let done = block_on(channel::answer(control)).and_then(|()| sent.map_err(|error| format!("it ended too early: {error}")));
+    let done = block_on(channel::answer(control))
+        .and_then(|()| sent.map_err(|source| RunnerError::Failed { what: "it ended too early".into(), source }));
     done.map(|()| pid).inspect_err(|_| {
         wait_for(pid);
     })

@@ -1,5 +1,6 @@
 //! Starts `discod __container`, a new process of this program that builds a container or enters one.
 
+use crate::error::{RunnerError, cannot};
 use disco_os::{
     syscall,
     syscall::{Apart, Program, own_program},
@@ -19,19 +20,19 @@ use std::{
 const WORD: &std::ffi::CStr = c"__container";
 
 /// Returns the program, and the runner's end of the connection to it. `namespaces`: flags of clone(2).
-pub(super) fn program(namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), String> {
+pub(super) fn program(namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), RunnerError> {
     start(if syscall::effective_uid() == 0 { mounted()? } else { copied()? }, namespaces, terminal)
 }
 
 /// Like [`program`], for a helper that stays outside the container. No program in the container can see such a helper, so its executable
 /// needs no protection.
-pub(super) fn beside() -> Result<(Program, UnixStream), String> {
-    let file = File::open("/proc/self/exe").map_err(|error| format!("cannot open the program of this process: {error}"))?;
+pub(super) fn beside() -> Result<(Program, UnixStream), RunnerError> {
+    let file = File::open("/proc/self/exe").map_err(cannot("open the program of this process"))?;
     start(Arc::new(file.into()), 0, false)
 }
 
-fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), String> {
-    let (ours, theirs) = UnixStream::pair().map_err(|error| format!("cannot make a connection to it: {error}"))?;
+fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), RunnerError> {
+    let (ours, theirs) = UnixStream::pair().map_err(cannot("make a connection to it"))?;
     let control = OwnedFd::from(theirs);
     let number = std::ffi::CString::new(control.as_raw_fd().to_string()).expect("digits only");
     let program = Program {
@@ -50,7 +51,7 @@ fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program
 /// Returns a sealed in-memory copy of this program. A container can reach the helper's executable as `/proc/PID/exe`, and must not be able
 /// to overwrite it. A runner that is root prevents that with a read-only mount. An ordinary user cannot create such a mount, so the helper
 /// runs this copy instead. The copy is freed when the helper no longer runs it.
-fn copied() -> Result<Arc<OwnedFd>, String> {
+fn copied() -> Result<Arc<OwnedFd>, RunnerError> {
     let copy = || -> io::Result<OwnedFd> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         // Older kernels do not know the flag EXEC (Linux 6.3), and newer ones may require it.
@@ -59,18 +60,18 @@ fn copied() -> Result<Arc<OwnedFd>, String> {
         fcntl_add_seals(&copy, SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL)?;
         Ok(copy.into())
     };
-    copy().map(Arc::new).map_err(|error| format!("cannot copy the program that builds it: {error}"))
+    copy().map(Arc::new).map_err(cannot("copy the program that builds it"))
 }
 
-fn mounted() -> Result<Arc<OwnedFd>, String> {
+fn mounted() -> Result<Arc<OwnedFd>, RunnerError> {
     static FILE: OnceLock<Arc<OwnedFd>> = OnceLock::new();
     if let Some(file) = FILE.get() {
         return Ok(file.clone());
     }
     let opened = own_program().map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied => "containers need mounts, but even root is not allowed to mount on this node".to_owned(),
-        io::ErrorKind::Unsupported => "containers need Linux 5.12 or newer".to_owned(),
-        _ => format!("cannot open the program that builds it: {error}"),
+        io::ErrorKind::PermissionDenied => "containers need mounts, but even root is not allowed to mount on this node".into(),
+        io::ErrorKind::Unsupported => "containers need Linux 5.12 or newer".into(),
+        _ => cannot("open the program that builds it")(error),
     })?;
     Ok(FILE.get_or_init(|| Arc::new(opened)).clone())
 }

@@ -12,7 +12,6 @@ mod channel;
 mod child;
 mod confinement;
 mod enter;
-mod error;
 mod helper;
 mod netlink;
 pub(crate) mod network;

@@ -3,7 +3,12 @@
 //! The container is in a user namespace in which the node's user is root (`user_namespace`). There, an ordinary user may mount overlayfs
 //! (Linux 5.11) and may make all other namespaces. `relay` connects the network.
 
-use super::{channel, channel::Errand, error::cannot, helper};
+use super::{
+    channel::{self, Errand},
+    helper,
+};
+use crate::error::{RunnerError, cannot};
+use disco_model::base::error_chain::with_causes;
 use disco_os::{
     syscall,
     syscall::{HeldChild, wait_for},
@@ -30,10 +35,10 @@ const NAMESPACES: i32 = NEW_USER | libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc
 
 /// This process's user cannot run containers on this machine.
 #[derive(Debug, thiserror::Error)]
-#[error("{why}, or make the cluster with `sudo`")]
+#[error("{}, or make the cluster with `sudo`", with_causes(why))]
 pub struct NoContainers {
     /// What is missing, and how to add it.
-    why: String,
+    why: RunnerError,
 }
 
 /// Checks whether this process's user can run containers whose files are in `folder`. Call this before an image is fetched.
@@ -46,15 +51,15 @@ pub fn check(folder: &Path) -> Result<(), NoContainers> {
     let mut is_fine = IS_FINE.lock().unwrap_or_else(PoisonError::into_inner);
     if syscall::effective_uid() != 0 && !*is_fine {
         let tried = Ids::find()
-            .map_err(String::from)
-            .and_then(|ids| try_in(folder, &ids).map_err(|why| user_namespace::forbidden().unwrap_or(why)));
+            .map_err(RunnerError::from)
+            .and_then(|ids| try_in(folder, &ids).map_err(|why| user_namespace::forbidden().map_or(why, RunnerError::Other)));
         tried.map_err(|why| NoContainers { why })?;
         *is_fine = true;
     }
     Ok(())
 }
 
-fn try_in(folder: &Path, ids: &Ids) -> Result<(), String> {
+fn try_in(folder: &Path, ids: &Ids) -> Result<(), RunnerError> {
     fs::create_dir_all(folder).map_err(cannot(format!("make the folder {}", folder.display())))?;
     let (program, control) = helper::program(NAMESPACES.cast_unsigned(), false)?;
     let null = File::options().read(true).write(true).open("/dev/null").map_err(cannot("open /dev/null"))?;
@@ -70,7 +75,7 @@ fn try_in(folder: &Path, ids: &Ids) -> Result<(), String> {
 }
 
 /// Tries out the mounts that every container needs. Runs in the namespaces of a new container.
-pub(super) fn attempt(folder: &str) -> Result<(), String> {
+pub(super) fn attempt(folder: &str) -> Result<(), RunnerError> {
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
     let place = format!("{folder}/.try");
     let tried = attempt_in(&place);
@@ -79,7 +84,7 @@ pub(super) fn attempt(folder: &str) -> Result<(), String> {
     tried
 }
 
-fn attempt_in(place: &str) -> Result<(), String> {
+fn attempt_in(place: &str) -> Result<(), RunnerError> {
     for name in ["lower", "upper", "work", "root"] {
         fs::create_dir_all(format!("{place}/{name}")).map_err(cannot(format!("make a folder in {place}")))?;
     }
@@ -98,7 +103,7 @@ fn attempt_in(place: &str) -> Result<(), String> {
 
 /// Creates the mounts for a container's `/sys` and `/proc`, but does not attach them to a path yet. An ordinary user may do this only while
 /// the file systems of the node are visible, so call it before `pivot_root`.
-pub(crate) fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], String> {
+pub(crate) fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], RunnerError> {
     let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOEXEC;
     let read_only = if privileged { MountAttrFlags::empty() } else { MountAttrFlags::MOUNT_ATTR_RDONLY };
     // This mount fails if the container uses the node's network, or if something on the node covers a part of /sys. In that case, use the
@@ -107,7 +112,7 @@ pub(crate) fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], String> {
     let proc = match new("proc", plain) {
         // If this process does not have pid 1, the container shares the node's PID namespace.
         Err(_) if std::process::id() != 1 => of_node("/proc")?,
-        made => made.map_err(|error| cannot("mount /proc")(io::Error::from(error)))?,
+        made => made.map_err(cannot("mount /proc"))?,
     };
     Ok([sys, proc])
 }
@@ -119,7 +124,7 @@ fn new(kind: &str, attributes: MountAttrFlags) -> rustix::io::Result<OwnedFd> {
 }
 
 /// Copies a mount of the node, with the mounts below it. The container cannot write there.
-fn of_node(path: &str) -> Result<OwnedFd, String> {
+fn of_node(path: &str) -> Result<OwnedFd, RunnerError> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
     let tree = open_tree(CWD, path, flags).map_err(cannot(format!("copy the mount {path}")))?;
     syscall::restrict_mounts(&tree, true, false).map_err(cannot(format!("protect {path}")))?;

@@ -3,7 +3,6 @@
 use super::{
     channel,
     channel::Errand,
-    error::cannot,
     helper,
     netlink::namespace::{inside, network_of},
     network::{
@@ -21,6 +20,7 @@ use super::{
     volumes::{folders, host_folders::HostFolders},
 };
 use crate::{
+    error::{RunnerError, cannot},
     record::{TAKES_OVER, TaskFile, TaskNetwork},
     setup::{
         context::{Means, Request, Stage, Started, unrecorded},
@@ -31,7 +31,7 @@ use crate::{
 };
 use async_channel::Receiver;
 use disco_model::{
-    base::units,
+    base::{error_chain::with_causes, units},
     services::{
         runner::{NodeInfo, VOLUMES},
         service::PortSpec,
@@ -93,7 +93,7 @@ impl Building {
     ///
     /// # Errors
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
-    pub(crate) async fn finish(mut self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), String> {
+    pub(crate) async fn finish(mut self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), RunnerError> {
         let runs = match self.prepare_volumes().await {
             Ok(()) => let_run(&self.task, &self.means.tasks.folder(self.task.number()), self.control, opened, must_stop).await,
             failed => failed,
@@ -107,7 +107,7 @@ impl Building {
                 Ok(())
             }
             Err(why) => {
-                let (child, mut task, means, reason) = (self.child, self.task, self.means, why.clone());
+                let (child, mut task, means, reason) = (self.child, self.task, self.means, with_causes(&why));
                 let undo = move || {
                     drop(child);
                     cleanup::clean(&mut task);
@@ -120,7 +120,7 @@ impl Building {
     }
 
     /// Applies each volume's `size`, and then tells the child to start building.
-    async fn prepare_volumes(&mut self) -> Result<(), String> {
+    async fn prepare_volumes(&mut self) -> Result<(), RunnerError> {
         let Some(errand) = self.errand.take() else { return Ok(()) };
         let order = &self.task.order;
         for (path, number) in order.spec.data().zip(&order.volumes).filter(|(name, _)| name.starts_with('/')) {
@@ -135,7 +135,7 @@ impl Building {
             let service = &order.service;
             return Err(format!(
                 "{path} is missing or empty since the boot: mount its disk or put it back, or run `disco service restart {service}` (start empty)"
-            ));
+            ).into());
         }
         for (name, number, path) in std::mem::take(&mut self.volumes) {
             let has_disk = self.task.order.disks.contains(&number);
@@ -161,7 +161,7 @@ impl Building {
     }
 }
 
-fn tell(control: &UnixStream, errand: &Errand) -> Result<(), String> {
+fn tell(control: &UnixStream, errand: &Errand) -> Result<(), RunnerError> {
     channel::send(control, errand).map_err(cannot("tell it what to build"))
 }
 
@@ -172,7 +172,7 @@ async fn let_run(
     control: UnixStream,
     opened: Receiver<()>,
     must_stop: impl Fn() -> bool,
-) -> Result<(), String> {
+) -> Result<(), RunnerError> {
     let control = Async::new(control).map_err(cannot("wait for its links"))?;
     // A server that falls silent after the mount would hold the child for ever.
     let stopped = async {
@@ -204,7 +204,7 @@ pub(crate) fn start(
     request: Request,
     mut before: Option<TaskFile>,
     taken: &BTreeSet<u16>,
-) -> Result<(Started, Building), String> {
+) -> Result<(Started, Building), RunnerError> {
     let order = &request.order;
     let (Some(container), Some(image)) = (&order.spec.container, &request.image) else {
         return Err("the configuration of its image is missing".into());
@@ -220,7 +220,7 @@ pub(crate) fn start(
     let earlier = before.map(|task| task.ports).unwrap_or_default();
     if let Some(port) = order.spec.ports.iter().find(|port| container.host_network && port.public.is_some_and(|public| public != port.port))
     {
-        return Err(format!("it uses the node's network, so its port {} cannot be remapped: leave out `public`", port.port));
+        return Err(format!("it uses the node's network, so its port {} cannot be remapped: leave out `public`", port.port).into());
     }
     let ports = match container.host_network && order.spec.deploy.is_none() {
         // The program binds the declared port itself, so the node cannot assign a different port.
@@ -271,7 +271,7 @@ pub(crate) fn start(
     let named = order.spec.data().zip(order.volumes.iter().copied()).filter(|(name, _)| !name.starts_with('/'));
     let with_path =
         |(name, number): (&str, u64)| Ok((name.to_owned(), number, folders::path_of(runner_of(&folder), node.cluster, name, number)?));
-    let volumes = named.map(with_path).collect::<Result<Vec<_>, String>>()?;
+    let volumes = named.map(with_path).collect::<Result<Vec<_>, RunnerError>>()?;
     if !volumes.is_empty() {
         // Mount the device before the fork, because the child cannot see mounts that are made after the fork.
         storage::device::provide(&runner_of(&folder).join(VOLUMES), node.volumes_device.as_deref())?;
@@ -337,7 +337,7 @@ fn begin(
     doors: &[Door],
     order: &TaskOrder,
     shared: Option<File>,
-) -> Result<(Builder, UnixStream, Option<Link>), String> {
+) -> Result<(Builder, UnixStream, Option<Link>), RunnerError> {
     let tty = plan.root.surroundings.tty;
     if tty {
         terminal::connect(stage)?;
@@ -352,7 +352,7 @@ fn begin(
     if plan.root.is_rootless {
         user_namespace::map(pid)?;
     }
-    child.release().map_err(|failure| format!("cannot start the process that builds it ({:?}): {}", failure.step, failure.source))?;
+    child.release().map_err(|failure| cannot(format!("start the process that builds it ({:?})", failure.step))(failure.source))?;
     // `program` holds our copy of the child's end of the connection. Close that copy, or we would never notice when the child closes its
     // end.
     drop(program);

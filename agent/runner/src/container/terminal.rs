@@ -4,8 +4,14 @@
 //! container would be killed with the program, before it has read the program's last words. So a small process beside the container
 //! copies the output to the task's log, and ends when the container has ended.
 
-use super::{channel, channel::Errand, error::cannot, helper};
-use crate::setup::context::Stage;
+use super::{
+    channel::{self, Errand},
+    helper,
+};
+use crate::{
+    error::{RunnerError, cannot},
+    setup::context::Stage,
+};
 use disco_os::{
     syscall,
     syscall::{Fork, wait_for},
@@ -18,12 +24,12 @@ use rustix::{
 use std::{convert::Infallible, fs::File, io, process::exit};
 
 /// Makes a terminal for the task's program, and starts the process that reads it.
-pub(super) fn connect(stage: &mut Stage) -> Result<(), String> {
+pub(super) fn connect(stage: &mut Stage) -> Result<(), RunnerError> {
     let (ours, theirs) = open().map_err(cannot("make its terminal"))?;
     let (program, control) = helper::beside()?;
     let child = stage.fork_beside(&program, Some(&ours))?;
     let pid = child.pid;
-    child.release().map_err(|failure| format!("cannot start the reader of its terminal: {}", failure.source))?;
+    child.release().map_err(|failure| cannot("start the reader of its terminal")(failure.source))?;
     drop(program);
     let sent = channel::send(&control, &Errand::Terminal).map_err(cannot("start the reader of its terminal"));
     drop(control);
@@ -46,7 +52,7 @@ fn open() -> io::Result<(File, File)> {
 }
 
 /// Copies standard input, which is the terminal, to standard output, which is the task's log.
-pub(super) fn read() -> Result<Infallible, String> {
+pub(super) fn read() -> Result<Infallible, RunnerError> {
     if let Fork::Child = syscall::fork().map_err(cannot("start the reader of its terminal"))? {
         let _ = set_name(c"disco-terminal");
         syscall::give_back_memory();

@@ -1,6 +1,7 @@
 //! Finds the user of a container in the image's own /etc/passwd and /etc/group. The rules are Docker's.
 
-use super::{error::cannot, plan::Process};
+use super::plan::Process;
+use crate::error::{RunnerError, cannot};
 use disco_os::plain_file;
 use std::{io::ErrorKind, path::Path};
 
@@ -22,7 +23,7 @@ impl Who {
     ///
     /// # Errors
     /// A message for the user.
-    pub(super) fn of(process: &Process) -> Result<Who, String> {
+    pub(super) fn of(process: &Process) -> Result<Who, RunnerError> {
         let read = |path| match plain_file::read(Path::new(path), USERS_BYTES_MAX) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(cannot(format!("read the image's {path}"))(error)),
             read => Ok(String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()),

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     copies::process::{PAUSE, RESUME, YES, enter_group},
+    error::{RunnerError, cannot},
     storage::{COPY_LOCK, beside, look, loop_volume},
 };
 use disco_copies::{Options, Place, Secret, Share};
@@ -60,7 +61,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let Ok(Some(order)) = receive::<ChildOrder>(&mut stream) else { return ExitCode::FAILURE };
     let mut files = Files::new(stream, order.reports_progress);
     let outcome = carry_out(&order, &path, NodeFolder::from_arguments(arguments), &mut files, &mut runner);
-    let outcome = outcome.unwrap_or_else(|why| match files.is_full {
+    let outcome = outcome.map_err(String::from).unwrap_or_else(|why| match files.is_full {
         _ if files.must_give_way() => CopyOutcome::Busy,
         _ if files.is_damaged && order.reports_damage => CopyOutcome::Damaged { why, is_filled: false },
         true => CopyOutcome::Full(why),
@@ -77,27 +78,27 @@ fn carry_out(
     of_node: Option<NodeFolder>,
     files: &mut Files,
     runner: &mut UnixStream,
-) -> Result<CopyOutcome, String> {
+) -> Result<CopyOutcome, RunnerError> {
     let secret = Secret(order.secret.as_bytes().try_into().map_err(|_| "the secret of the repository has a wrong length")?);
     let around = path.parent().ok_or("the volume has no folder")?;
     // Only one process at a time may work on a volume.
-    let lock = File::create(beside(path, COPY_LOCK)).map_err(|error| format!("cannot lock the volume: {error}"))?;
+    let lock = File::create(beside(path, COPY_LOCK)).map_err(cannot("lock the volume"))?;
     match lock.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => return Ok(CopyOutcome::Busy),
-        Err(TryLockError::Error(error)) => return Err(format!("cannot lock the volume: {error}")),
+        Err(TryLockError::Error(error)) => return Err(cannot("lock the volume")(error)),
     }
     files.lock = Some(lock);
     let (path, hidden) = &match (&order.fill_from, of_node) {
         (Some(_), Some(_)) => return Err("a copy never replaces a folder of the node: restore it with `--as NAME`".into()),
         (Some(snapshot), None) => return fill(order, snapshot, path, files, &secret),
         (None, Some(folder)) => folder.enter()?,
-        (None, None) => (loop_volume::enter(path, None).map_err(|error| error.to_string())?, Vec::new()),
+        (None, None) => (loop_volume::enter(path, None)?, Vec::new()),
     };
     if !path.exists() {
-        return Err(format!("its folder is gone, or no task has used it yet: there is no {}", path.display()));
+        return Err(format!("its folder is gone, or no task has used it yet: there is no {}", path.display()).into());
     }
-    let room = File::open(around).and_then(free_space::left).map_err(|error| format!("cannot look at the disk: {error}"))?;
+    let room = File::open(around).and_then(free_space::left).map_err(cannot("look at the disk"))?;
     if (order.is_planned || order.is_move) && order.parent.is_none() {
         check_size(order, path, files)?;
     }
@@ -152,16 +153,16 @@ fn carry_out(
 
 /// Checks the volume's size if the repository has no snapshot yet. Fails if the volume needs more than half of the keeper's free space.
 /// Also fails if this is the first copy of a large volume and the user has not requested it.
-fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), String> {
-    let cannot = |error: io::Error| format!("cannot reach the copies: {error}");
-    if !files.list("snapshots").map_err(cannot)?.is_empty() {
+fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), RunnerError> {
+    let unreached = || cannot("reach the copies");
+    if !files.list("snapshots").map_err(unreached())?.is_empty() {
         return Ok(());
     }
-    let (room, data) = (files.room().map_err(cannot)?, look(path).map_err(|error| error.to_string())?);
+    let (room, data) = (files.room().map_err(unreached())?, look(path)?);
     files.will_copy(&data);
     let Some((why, is_full)) = size_refusal(&order.name, &data, room, order.is_first) else { return Ok(()) };
     files.is_full |= is_full;
-    Err(why)
+    Err(why.into())
 }
 
 /// If a new repository must be refused, returns the reason, and whether the cause is a lack of space. `room`: the keeper's free space in

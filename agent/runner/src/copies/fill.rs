@@ -7,7 +7,10 @@ use super::{
     files::{FOLDER, Files},
     message::ChildOrder,
 };
-use crate::storage::{LOST, beside, loop_volume, prepare_unfinished};
+use crate::{
+    error::{RunnerError, cannot},
+    storage::{LOST, beside, loop_volume, prepare_unfinished},
+};
 use disco_copies::{Error, Place, Secret, Unfinished, is_name};
 use disco_model::{
     base::units,
@@ -28,26 +31,34 @@ use std::{
 const LOST_NAMES_MAX: usize = 8;
 
 /// The caller holds the volume's lock.
-pub(super) fn fill(order: &ChildOrder, snapshot: &str, path: &Path, files: &mut Files, secret: &Secret) -> Result<CopyOutcome, String> {
+pub(super) fn fill(
+    order: &ChildOrder,
+    snapshot: &str,
+    path: &Path,
+    files: &mut Files,
+    secret: &Secret,
+) -> Result<CopyOutcome, RunnerError> {
     let lost = (order.may_lack_files && !order.is_standby).then(|| beside(path, LOST));
     // If the volume has its file system already, the work is done in there.
     let size = order.size.filter(|_| !loop_volume::needs_mount(path));
-    let path = &loop_volume::enter(path, None).map_err(|error| error.to_string())?;
+    let path = &loop_volume::enter(path, None)?;
     let work = Work { folder: beside(path, "new"), size, lost: lost.as_deref(), is_move: order.is_move };
     match (path.exists(), order.is_standby) {
         (true, true) => return Err("the standby has become a volume, which no copy may change".into()),
         // The leader repeats its order if it did not get the answer.
         (true, false) => {}
         (false, is_standby) => {
-            work.catch_up(files, secret, snapshot).map_err(|why| loop_volume::with_size(why, order.size))?;
+            work.catch_up(files, secret, snapshot).map_err(|why| loop_volume::with_size(why.into(), order.size))?;
             if is_standby {
                 return Ok(CopyOutcome::Ready);
             }
-            fs::rename(work.volume(), path).map_err(cannot)?;
+            fs::rename(work.volume(), path).map_err(unwritten)?;
         }
     }
-    sync_folder_of(path).and_then(|()| work.delete()).map_err(cannot)?;
-    lost.map_or(Ok(CopyOutcome::Filled), |lost| salvaged(&lost).map_err(|error| format!("{}: {error}", lost.display())))
+    sync_folder_of(path).and_then(|()| work.delete()).map_err(unwritten)?;
+    lost.map_or(Ok(CopyOutcome::Filled), |lost| {
+        salvaged(&lost).map_err(|source| RunnerError::Failed { what: lost.display().to_string(), source })
+    })
 }
 
 struct Work<'a> {
@@ -81,17 +92,17 @@ impl Work<'_> {
         self.size.map(|_| loop_volume::mount(&self.volume())).transpose()
     }
 
-    fn catch_up(&self, files: &mut Files, secret: &Secret, snapshot: &str) -> Result<(), String> {
+    fn catch_up(&self, files: &mut Files, secret: &Secret, snapshot: &str) -> Result<(), RunnerError> {
         // The earlier data may be too large for a new size, or its file system may be damaged. It can be fetched again.
-        let mounted = self.open().or_else(|_| self.delete().and_then(|()| self.open())).map_err(cannot)?;
+        let mounted = self.open().or_else(|_| self.delete().and_then(|()| self.open())).map_err(unwritten)?;
         let (data, notes) = (mounted.as_ref().map_or_else(|| self.volume(), loop_volume::Mounted::data), self.notes());
-        let on_node = File::open(&self.folder).and_then(free_space::left).map_err(cannot)?;
-        let (_, inside) = free_space::size(data.parent().unwrap_or(&data)).map_err(cannot)?;
+        let on_node = File::open(&self.folder).and_then(free_space::left).map_err(unwritten)?;
+        let (_, inside) = free_space::size(data.parent().unwrap_or(&data)).map_err(unwritten)?;
         let unfinished = Unfinished { data: &data, notes: &notes, room: on_node.min(inside) };
-        let list = self.lost.map(File::create).transpose().map_err(cannot)?;
+        let list = self.lost.map(File::create).transpose().map_err(unwritten)?;
         // A move must go through all files, to count those without an owner.
         if self.is_move {
-            folder::delete(&notes).and_then(|()| fs::create_dir(&notes)).map_err(cannot)?;
+            folder::delete(&notes).and_then(|()| fs::create_dir(&notes)).map_err(unwritten)?;
         }
         if unfinished.snapshot().is_some_and(|id| id.starts_with(snapshot)) {
             return Ok(());
@@ -105,17 +116,17 @@ impl Work<'_> {
         };
         match restored {
             Ok(restored) if self.is_move && restored.without_owner > 0 => {
-                Err(format!("the new node cannot set the owners or extended attributes of {} files", restored.without_owner))
+                Err(format!("the new node cannot set the owners or extended attributes of {} files", restored.without_owner).into())
             }
-            Ok(_) => list.map_or(Ok(()), |list| list.sync_all()).map_err(cannot),
-            Err(Error::NoRoom { needed, room }) => Err(no_room(needed, room, self.size.filter(|_| inside < on_node))),
+            Ok(_) => list.map_or(Ok(()), |list| list.sync_all()).map_err(unwritten),
+            Err(Error::NoRoom { needed, room }) => Err(no_room(needed, room, self.size.filter(|_| inside < on_node)).into()),
             Err(error) => {
                 files.is_damaged |= matches!(error, Error::Missing(_));
                 // Other services need the disk.
                 if matches!(&error, Error::File { source, .. } if source.kind() == ErrorKind::StorageFull) {
-                    self.delete().map_err(cannot)?;
+                    self.delete().map_err(unwritten)?;
                 }
-                Err(files.failed(&error))
+                Err(files.failed(&error).into())
             }
         }
     }
@@ -128,8 +139,8 @@ fn no_room(needed: u64, room: u64, size: Option<u64>) -> String {
     format!("the data does not fit {place}: it needs at least {needed}, perhaps much more, and there is room for {room}{hint}")
 }
 
-fn cannot(error: io::Error) -> String {
-    format!("cannot write the volume: {error}")
+fn unwritten(error: io::Error) -> RunnerError {
+    cannot("write the volume")(error)
 }
 
 /// The outcome of a restore that has listed the damaged files in the file `lost`.
@@ -150,12 +161,12 @@ fn salvaged(lost: &Path) -> io::Result<CopyOutcome> {
 }
 
 /// Finds a snapshot's full id. For older snapshots, the cluster keeps only a prefix of the id.
-fn whole_id(files: &mut Files, beginning: &str) -> Result<String, String> {
+fn whole_id(files: &mut Files, beginning: &str) -> Result<String, RunnerError> {
     if beginning == LATEST || is_name(&format!("snapshots/{beginning}")) {
         return Ok(beginning.to_owned());
     }
-    let names = files.list("snapshots").map_err(|error| format!("cannot reach the copies: {error}"))?;
+    let names = files.list("snapshots").map_err(cannot("reach the copies"))?;
     let id = names.iter().filter_map(|(name, _)| name.strip_prefix("snapshots/")).find(|id| id.starts_with(beginning));
     files.is_damaged |= id.is_none();
-    id.map(str::to_owned).ok_or_else(|| format!("the repository has no snapshot {beginning}"))
+    id.map(str::to_owned).ok_or_else(|| format!("the repository has no snapshot {beginning}").into())
 }

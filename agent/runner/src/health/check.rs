@@ -250,7 +250,7 @@ async fn run(beside: Beside, order: ExecOrder, patience: Duration) -> Option<Res
     let over = beside.over.clone();
     let program = match helpers::unblock(move || exec::start(&beside, &order)).await {
         Ok(program) => program,
-        Err(why) => return Some(Err(why)),
+        Err(error) => return Some(Err(error.into())),
     };
     let (exit, output) = program.until_ended(patience, OUTPUT_BYTES, &over).await?;
     let what = match exit {

@@ -7,6 +7,7 @@ use crate::{
         groups,
         groups::{Cgroups, Limits},
     },
+    error::{RunnerError, cannot},
     lease::NodeLease,
     record::{TaskFile, Tasks, id_of},
     task_logs::pipe,
@@ -84,17 +85,16 @@ pub(crate) struct Stage {
 
 impl Stage {
     /// `owner`: the user that the task will run as.
-    pub(crate) fn set(means: &Means, order: &TaskOrder, restarts: u32, owner: Option<&Identity>) -> Result<Stage, String> {
+    pub(crate) fn set(means: &Means, order: &TaskOrder, restarts: u32, owner: Option<&Identity>) -> Result<Stage, RunnerError> {
         let spec = &order.spec;
         let limits = means.cgroups.as_ref().map(|cgroups| cgroups.limits()).unwrap_or_default();
         let folder = means.tasks.make_folder(order.number).map_err(unrecorded)?;
         means.tasks.set_passed(order.number, false).map_err(unrecorded)?;
-        let (output, mut log) =
-            pipe::make(&folder.join(pipe::NAME), owner).map_err(|error| format!("cannot make a pipe for its output: {error}"))?;
+        let (output, mut log) = pipe::make(&folder.join(pipe::NAME), owner).map_err(cannot("make a pipe for its output"))?;
         if restarts == 0 {
             let _ = log.write_all(not_enforced(spec, limits).as_bytes());
         }
-        let null = File::open("/dev/null").map_err(|error| format!("cannot open /dev/null: {error}"))?;
+        let null = File::open("/dev/null").map_err(cannot("open /dev/null"))?;
         let mut cgroup = None;
         if let Some(cgroups) = &means.cgroups {
             match cgroups.make(&order.number.0.to_string(), spec.memory.filter(|_| limits.memory), spec.cpus_milli.filter(|_| limits.cpu)) {
@@ -104,7 +104,7 @@ impl Stage {
                     }
                     cgroup = Some(path);
                 }
-                Err(error) if limits.any() => return Err(format!("cannot make its cgroup: {error}")),
+                Err(error) if limits.any() => return Err(cannot("make its cgroup")(error)),
                 Err(_) => {}
             }
         }
@@ -131,7 +131,7 @@ impl Stage {
         self.terminal = Some(terminal);
     }
 
-    pub(crate) fn fork(&mut self, program: &Program) -> Result<HeldChild, String> {
+    pub(crate) fn fork(&mut self, program: &Program) -> Result<HeldChild, RunnerError> {
         // Close our copy of the terminal afterwards, so that its other end sees when the task has ended.
         let terminal = self.terminal.take();
         let stdio = terminal.as_ref().map_or([&self.null, &self.log, &self.log], |terminal| [terminal; 3]);
@@ -142,8 +142,8 @@ impl Stage {
 
     /// Forks one of Disco's helper processes for the task. The helper is outside the task's control group, but its output goes to the
     /// task's log.
-    pub(crate) fn fork_beside(&self, program: &Program, input: Option<&File>) -> Result<HeldChild, String> {
-        HeldChild::fork(program, [input.unwrap_or(&self.null), &self.log, &self.log], None).map_err(|error| format!("cannot fork: {error}"))
+    pub(crate) fn fork_beside(&self, program: &Program, input: Option<&File>) -> Result<HeldChild, RunnerError> {
+        HeldChild::fork(program, [input.unwrap_or(&self.null), &self.log, &self.log], None).map_err(cannot("fork"))
     }
 
     /// Builds the task's record, and opens a handle to its first process. That process waits until the record is written.
@@ -153,10 +153,10 @@ impl Stage {
         request: Request,
         pid: u32,
         ports: BTreeMap<u16, u16>,
-    ) -> Result<(TaskFile, ProcessHandle), String> {
+    ) -> Result<(TaskFile, ProcessHandle), RunnerError> {
         let gone = || "it ended before its program started".to_owned();
-        let record = ProcessRecord::of(pid).map_err(|error| error.to_string())?.ok_or_else(gone)?;
-        let process = ProcessHandle::open(record.pid, record.started).map_err(|error| error.to_string())?.ok_or_else(gone)?;
+        let record = ProcessRecord::of(pid)?.ok_or_else(gone)?;
+        let process = ProcessHandle::open(record.pid, record.started)?.ok_or_else(gone)?;
         let ProcessRecord { pid, started, boot } = record;
         let Request { order, restarts, secrets: _, call, image } = request;
         let task = TaskFile {
@@ -189,15 +189,15 @@ impl Stage {
 
 /// Forks the child into its cgroup. If the kernel refuses to put it there, `cgroup` becomes `None`, and the child runs without a cgroup.
 /// But on a node where cgroups enforce the limits of tasks (`can_limit`), the function returns an error instead.
-pub(crate) fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, can_limit: bool) -> Result<HeldChild, String> {
+pub(crate) fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, can_limit: bool) -> Result<HeldChild, RunnerError> {
     if let Some(group) = cgroup.as_deref().and_then(|path| File::open(path).ok())
         && let Ok(child) = HeldChild::fork(program, stdio, Some(&group))
     {
         return Ok(child);
     }
-    let child = HeldChild::fork(program, stdio, None).map_err(|error| format!("cannot fork: {error}"))?;
+    let child = HeldChild::fork(program, stdio, None).map_err(cannot("fork"))?;
     match cgroup.as_deref().map(|path| groups::enter(path, child.pid)) {
-        Some(Err(error)) if can_limit => return Err(format!("cannot enter its cgroup: {error}")),
+        Some(Err(error)) if can_limit => return Err(cannot("enter its cgroup")(error)),
         Some(Err(_)) => *cgroup = None,
         _ => {}
     }
@@ -258,6 +258,6 @@ pub(crate) fn link_variables(order: &TaskOrder, host: impl Fn(&str, u8) -> Strin
 }
 
 /// Formats the error message for a task whose record could not be written.
-pub(crate) fn unrecorded(error: io::Error) -> String {
-    format!("cannot write its record: {error}")
+pub(crate) fn unrecorded(error: io::Error) -> RunnerError {
+    cannot("write its record")(error)
 }

@@ -11,6 +11,7 @@ use super::{
     tool::{self, INPUT},
     xfs,
 };
+use crate::error::{RunnerError, cannot};
 use disco_os::{folder::is_mount_point, process, process::sync_folder_of, syscall};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::{
@@ -38,17 +39,17 @@ const PIECE_BYTES: u64 = 64 << 10;
 ///
 /// # Errors
 /// The right disk is not available, so no volume may be used. The message is meant for the user.
-pub fn provide(folder: &Path, device: Option<&str>) -> Result<(), String> {
+pub fn provide(folder: &Path, device: Option<&str>) -> Result<(), RunnerError> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let note = folder.with_extension(NOTE);
     let Some(device) = device else {
         return match note.exists() {
-            true => Err(format!("this node's volumes are on a device: set `volumes_device` again, or delete {}", note.display())),
+            true => Err(format!("this node's volumes are on a device: set `volumes_device` again, or delete {}", note.display()).into()),
             false => Ok(()),
         };
     };
     let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-    mount_at(folder, Path::new(device), &note).map_err(|error| format!("cannot use `volumes_device` {device}: {error}"))
+    mount_at(folder, Path::new(device), &note).map_err(cannot(format!("use `volumes_device` {device}")))
 }
 
 /// If the device is mounted, deletes the volumes on it and unmounts it. Call this when a node is removed, after its tasks have ended.

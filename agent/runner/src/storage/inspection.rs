@@ -1,6 +1,7 @@
 //! Checks that a volume is there, and counts its files and bytes.
 
 use super::loop_volume;
+use crate::error::{RunnerError, cannot};
 use disco_model::{
     services::runner::VolumeData,
     volumes::copies::{LATEST, restore_command},
@@ -21,20 +22,22 @@ const COUNT_FOR: Duration = Duration::from_secs(10);
 /// # Errors
 /// Nothing is at its path, or only an empty folder. The message is meant for the user. The path comes last, because the status shortens
 /// long messages.
-pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<bool>) -> Result<(), String> {
+pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<bool>) -> Result<(), RunnerError> {
     let restore = restore_command(&name, LATEST);
     helpers::unblock(move || match fs::symlink_metadata(&path) {
         Ok(about) if had_much.is_some_and(|had_much| had_much || is_untouched(&about)) && is_empty(&name, &path) => Err(format!(
             "volume {name} is empty, but its copy has data: put the files back, or run {restore} or \
              `disco volume backup {name} --accept` (start empty)"
-        )),
+        )
+        .into()),
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
             "the folder of volume {name} is gone: put it back, or run {restore} or \
              `disco volume rm {name}` (start empty); it was {}",
             path.display()
-        )),
-        Err(error) => Err(format!("cannot use the volume {name}: {}: {error}", path.display())),
+        )
+        .into()),
+        Err(error) => Err(cannot(format!("use the volume {name}: {}", path.display()))(error)),
     })
     .await
 }

@@ -9,6 +9,7 @@ use super::{background, start};
 use crate::{
     cgroups::{groups, groups::EXEC},
     container,
+    error::{RunnerError, cannot},
     record::TaskFile,
     setup::{
         context,
@@ -116,7 +117,9 @@ pub(crate) async fn serve(
         return frame::send(&mut &*stream, &ExecOutput::Ended(Exit::Code(0))).await;
     }
     let started = match beside.and_then(|beside| beside.with_user(user)) {
-        Ok(beside) => helpers::unblock(move || start(&beside, &order).map(|running| (running, Box::new(beside)))).await,
+        Ok(beside) => {
+            helpers::unblock(move || start(&beside, &order).map(|running| (running, Box::new(beside)))).await.map_err(String::from)
+        }
         Err(why) => Err(why),
     };
     let (running, beside) = match started {
@@ -176,7 +179,7 @@ impl Drop for Running {
 }
 
 /// Starts a program, but does not wait for it to exit. Starting it blocks the calling thread.
-pub(crate) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, String> {
+pub(crate) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, RunnerError> {
     let task = &beside.task;
     // The program gets the same limits as the task, but its own control group. In the task's group, the program would keep the task from
     // ending.
@@ -206,11 +209,11 @@ pub(crate) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, Strin
     })
 }
 
-fn failed(error: io::Error) -> String {
-    format!("cannot run it: {error}")
+fn failed(error: io::Error) -> RunnerError {
+    cannot("run it")(error)
 }
 
-fn start_on_node(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), String> {
+fn start_on_node(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), RunnerError> {
     let task = &beside.task;
     let user = beside.means.users.user_of(&task.order)?;
     let mut environment = start::environment(&beside.node, &task.order, &order.secrets, user.as_ref(), &task.ports);
@@ -233,11 +236,11 @@ fn start_on_node(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>
     let child = context::fork(&program, theirs.each_ref(), group, false)?;
     let pid = child.pid;
     context::spare_nothing(pid);
-    child.release().map_err(|failure| format!("cannot run {}: {}", path.display(), failure.source))?;
+    child.release().map_err(|failure| cannot(format!("run {}", path.display()))(failure.source))?;
     Ok((pid, ours))
 }
 
-fn start_in_container(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), String> {
+fn start_in_container(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), RunnerError> {
     let (theirs, ours) = match order.terminal {
         Some(size) => container::open_terminal(&beside.task).and_then(|ends| terminal(ends, size)).map_err(failed)?,
         None => pipes().map_err(failed)?,

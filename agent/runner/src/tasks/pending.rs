@@ -5,6 +5,7 @@
 
 use crate::{
     container,
+    error::RunnerError,
     record::TaskFile,
     setup::{
         context::Means,
@@ -12,7 +13,7 @@ use crate::{
     },
 };
 use async_channel::Receiver;
-use disco_model::services::service::ServiceSpec;
+use disco_model::{base::error_chain::with_causes, services::service::ServiceSpec};
 use disco_os::{
     helpers,
     syscall::{ExecFailure, HeldChild, Step},
@@ -33,7 +34,7 @@ impl Building {
     ///
     /// # Errors
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
-    pub(crate) async fn finish(self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), String> {
+    pub(crate) async fn finish(self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), RunnerError> {
         let (Building::Container(_, closing) | Building::Program(_, closing)) = &self;
         until_free(closing, &must_stop).await;
         match self {
@@ -42,8 +43,8 @@ impl Building {
                 until_open(&program.task, opened).await;
                 let release = move || {
                     let HeldProgram { child, path, mut task, means } = program;
-                    let released = child.release().map_err(|failure| words(&failure, &task.order.spec, &path));
-                    released.inspect_err(|why| give_up(&means, &mut task, why))
+                    let released = child.release().map_err(|failure| words(failure, &task.order.spec, &path));
+                    released.inspect_err(|error| give_up(&means, &mut task, &with_causes(error)))
                 };
                 helpers::unblock(release).await
             }
@@ -60,14 +61,14 @@ pub(crate) struct HeldProgram {
 }
 
 /// Builds a message for the user that says why the program could not be started.
-pub(crate) fn words(failure: &ExecFailure, spec: &ServiceSpec, path: &Path) -> String {
-    let why = &failure.source;
-    match failure.step {
-        Step::Session => format!("cannot start a session: {why}"),
-        Step::Descriptors => format!("cannot close descriptors: {why}"),
-        Step::Limits => format!("cannot set its limits: {why}"),
-        Step::Identity => format!("cannot become user `{}`: {why}", spec.user.as_deref().unwrap_or_default()),
-        Step::Cwd => format!("cannot enter {}: {why}", spec.cwd.as_deref().unwrap_or("/")),
-        Step::Exec => format!("cannot run {}: {why}", path.display()),
-    }
+pub(crate) fn words(failure: ExecFailure, spec: &ServiceSpec, path: &Path) -> RunnerError {
+    let what = match failure.step {
+        Step::Session => "start a session".into(),
+        Step::Descriptors => "close descriptors".into(),
+        Step::Limits => "set its limits".into(),
+        Step::Identity => format!("become user `{}`", spec.user.as_deref().unwrap_or_default()),
+        Step::Cwd => format!("enter {}", spec.cwd.as_deref().unwrap_or("/")),
+        Step::Exec => format!("run {}", path.display()),
+    };
+    RunnerError::Io { what, source: failure.source }
 }

@@ -11,6 +11,7 @@ use super::{
 use crate::{
     container,
     container::network::switch::SharedSwitch,
+    error::{RunnerError, cannot},
     setup::{
         context::{Means, Request, Stage, Started, link_variables, marks, unrecorded},
         ports,
@@ -52,13 +53,13 @@ pub(crate) fn start(
     switch: &SharedSwitch,
     request: Request,
     taken: &BTreeSet<u16>,
-) -> Result<(Started, Option<Building>), String> {
-    let before = means.tasks.read(request.order.number).map_err(|error| format!("cannot read the record of its last run: {error}"))?;
+) -> Result<(Started, Option<Building>), RunnerError> {
+    let before = means.tasks.read(request.order.number).map_err(cannot("read the record of its last run"))?;
     if let Some(before) = &before {
-        end_last_run(before).map_err(|error| format!("its last run has not ended: {error}"))?;
+        end_last_run(before).map_err(|source| RunnerError::Failed { what: "its last run has not ended".into(), source })?;
     }
     if let Some(found) = &request.order.port_in_use {
-        return Err(ports::in_use(found.port.public, &found.holder));
+        return Err(ports::in_use(found.port.public, &found.holder).into());
     }
     Reserve::of(means.tasks.top()).make_way();
     means.lease.check(&request.order.spec)?;
@@ -96,7 +97,7 @@ pub(crate) fn start(
         let held = if task.order.spec.links.is_some() || !closing.is_empty() {
             Some(Building::Program(HeldProgram { child, path, task: task.clone(), means: means.clone() }, closing))
         } else {
-            child.release().map_err(|failure| words(&failure, &task.order.spec, &path))?;
+            child.release().map_err(|failure| words(failure, &task.order.spec, &path))?;
             None
         };
         Ok((task, process, held))

@@ -130,7 +130,7 @@ fn settings(options: &Value) -> Result<SettingsChange, String> {
         certificates: options.get("certificates").and_then(certificates),
         // Null turns notifications off.
         notify: options.get("notify").map(|url| url.as_str().unwrap_or_default().to_owned()),
-        network_range: options["network_range"].as_str().map(Address::parse_range).transpose()?,
+        network_range: options["network_range"].as_str().map(Address::parse_range).transpose().map_err(|error| error.to_string())?,
         trusted_proxies: match options.get("trusted_proxies") {
             None => None,
             Some(Value::Null) => Some(TrustedProxies(None)),

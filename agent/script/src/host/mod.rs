@@ -15,7 +15,7 @@ mod provider;
 pub use declarations::Declared;
 pub use exports::Exports;
 pub use options::{HostOps, Limits, ScriptOptions};
-pub use provider::{ProviderModule, ProviderScript};
+pub use provider::{ProviderModule, ProviderScript, ProviderScriptError};
 
 use std::{io, os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
 

@@ -46,6 +46,16 @@ pub struct ProviderScript {
     console: fn(&str),
 }
 
+/// Why a function of a provider's script has no result.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProviderScriptError {
+    /// The script does not load, throws or exceeds a limit. The cause is not kept, because it may quote the token.
+    #[error("{0}")]
+    Failed(String),
+    #[error("{file}: {function}() must not return the token")]
+    ReturnsToken { file: String, function: String },
+}
+
 impl ProviderScript {
     /// `console` gets the lines that the script prints.
     pub fn new(module: ProviderModule, console: fn(&str)) -> ProviderScript {
@@ -68,7 +78,7 @@ impl ProviderScript {
     ///
     /// # Errors
     /// The script does not load, throws or exceeds a limit. The message is for the user, and does not have the token.
-    pub fn call(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, String> {
+    pub fn call(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, ProviderScriptError> {
         let ProviderModule { file, cluster, options, token, .. } = &self.module;
         let cloud = json!({ "cluster": cluster, "options": options, "token": token });
         let args = [cloud].into_iter().chain(args).map(Arg::Json).collect();
@@ -78,7 +88,9 @@ impl ProviderScript {
         })?;
         // Results go into the cluster's log and into user data.
         match value.as_ref().map(Value::to_string) {
-            Some(text) if self.without_token(&text) != text => Err(format!("{file}: {function}() must not return the token")),
+            Some(text) if self.without_token(&text) != text => {
+                Err(ProviderScriptError::ReturnsToken { file: file.clone(), function: function.into() })
+            }
             _ => Ok(value),
         }
     }
@@ -87,11 +99,11 @@ impl ProviderScript {
     ///
     /// # Errors
     /// The script does not load.
-    pub fn has(&self, function: &str) -> Result<bool, String> {
+    pub fn has(&self, function: &str) -> Result<bool, ProviderScriptError> {
         self.with_host(async |host| Ok(host.exports.as_ref().is_some_and(|exports| exports.has(function))))
     }
 
-    fn with_host<T>(&self, work: impl AsyncFnOnce(&mut ScriptHost) -> Result<T, String>) -> Result<T, String> {
+    fn with_host<T>(&self, work: impl AsyncFnOnce(&mut ScriptHost) -> Result<T, String>) -> Result<T, ProviderScriptError> {
         let host = &mut *self.host.lock().unwrap_or_else(PoisonError::into_inner);
         let file = &self.module.file;
         let worked = async {
@@ -104,7 +116,8 @@ impl ProviderScript {
             async_io::Timer::after(CALL_MAX).await;
             Err(format!("{file} did not answer within {}", seconds(CALL_MAX)))
         };
-        async_io::block_on(or(worked, late)).map_err(|why| self.without_token(&why).lines().next().unwrap_or_default().to_owned())
+        let first_line = |why: String| self.without_token(&why).lines().next().unwrap_or_default().to_owned();
+        async_io::block_on(or(worked, late)).map_err(|why| ProviderScriptError::Failed(first_line(why)))
     }
 
     fn without_token(&self, text: &str) -> String {

@@ -62,7 +62,11 @@ impl Build {
     ///
     /// # Errors
     /// The value is invalid. The message names the field.
-    pub fn read(value: &Value) -> Result<(String, Build), String> {
+    pub fn read(value: &Value) -> Result<(String, Build), super::SpecError> {
+        Build::parse(value).map_err(super::SpecError)
+    }
+
+    fn parse(value: &Value) -> Result<(String, Build), String> {
         let mut value = if value.is_string() { json!({ "context": value }) } else { value.clone() };
         let fields = Fields::of(&value, "build.", KNOWN, &[])?;
         let build = Build {
@@ -196,7 +200,7 @@ mod tests {
             (json!({ "secrets": { "a": { "file": "a,src=.disco/admin.key" } } }), "invalid name"),
             (json!({ "inline": "#".repeat(BYTES_MAX) }), "put the Dockerfile into a file"),
         ] {
-            let error = Build::read(&value).expect_err(expected);
+            let error = Build::parse(&value).expect_err(expected);
             assert!(error.contains(expected), "{error}");
         }
     }

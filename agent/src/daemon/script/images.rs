@@ -69,7 +69,7 @@ impl Registries<'_> {
     }
 
     async fn describe(&self, image: &Image, known: &KnownImages, is_enough: fn(&ImageConfig) -> bool) -> Result<ImageConfig, String> {
-        self.images.describe(image, self.login(image).await, known.pushed.contains_key(&full_name(&image.name)), is_enough).await
+        Ok(self.images.describe(image, self.login(image).await, known.pushed.contains_key(&full_name(&image.name)), is_enough).await?)
     }
 }
 

@@ -38,7 +38,7 @@ impl<'a> Proof<'a> {
             if self.given.borrow().contains(&text) {
                 continue;
             }
-            if let Err(why) = dns::set_text(self.access, &self.record, &text, true, self.evaluate) {
+            if let Err(why) = dns::set_text(self.access, &self.record, &text, true, self.evaluate).map_err(String::from) {
                 return Ok(Err(format!("cannot set the DNS record {}: {why}", self.record)));
             }
             challenge.set_ready().await?;
@@ -53,7 +53,7 @@ impl<'a> Proof<'a> {
         while let Some(Ok(mut authorization)) = authorizations.next().await {
             let Some(challenge) = authorization.challenge(ChallengeType::Dns01) else { continue };
             let text = challenge.key_authorization().dns_value();
-            if let Err(why) = dns::set_text(self.access, &self.record, &text, false, self.evaluate) {
+            if let Err(why) = dns::set_text(self.access, &self.record, &text, false, self.evaluate).map_err(String::from) {
                 log::warn!("cannot remove the DNS record {}: {why}", self.record);
             }
         }

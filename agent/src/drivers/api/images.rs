@@ -120,7 +120,7 @@ pub(super) fn copy(api: &Arc<Api>, asked: v1::CopyImageRequest) -> Result<Replie
             match with_timeout(TELL_EVERY, &mut copying).await {
                 None => Some((Ok(v1::CopyProgress { percent: percent.load(Ordering::Relaxed) }), Some(copying))),
                 Some(Ok(())) => None,
-                Some(Err(why)) => Some((Err(refuse("unavailable", why)), None)),
+                Some(Err(error)) => Some((Err(refuse("unavailable", String::from(error))), None)),
             }
         }
     })))

@@ -14,7 +14,10 @@ use crate::drivers::images::{ImageName, NewImage};
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::{
-    base::{digest::Digest, ids::NodeId},
+    base::{
+        digest::{Digest, DigestError},
+        ids::NodeId,
+    },
     cluster::node::NodeState,
     projects::builds::BuildOrder,
     query::Principal,
@@ -83,7 +86,7 @@ pub(super) async fn push(
     }
     let order = first.build.map(|start| Build::allowed(&principal, &first.name, &start)).transpose()?;
     let joins = first.joins.map(|digest| digest.split_whitespace().take(1).map(str::parse).collect()).transpose();
-    let joins = joins.map_err(|why: String| refuse("invalid", why))?;
+    let joins = joins.map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
     let (progress_sender, progress_receiver) = async_channel::bounded(AHEAD);
     let push = Push { api: api.clone(), name: full_name(&first.name), joins, progress_sender };
     let work = api.peers.spawner().0.spawn(async move {
@@ -143,7 +146,7 @@ impl Push {
                 .images
                 .take(child_end.into(), self.name.clone(), self.joins.clone())
                 .await
-                .map_err(|why| refuse(if self.api.images.lacks_room() { "limit" } else { "invalid" }, why))
+                .map_err(|error| refuse(if self.api.images.lacks_room() { "limit" } else { "invalid" }, String::from(error)))
         };
         let image = taken.or(feed).await?;
         // Read the rest of the upload, because the archive may have padding after its last file.

@@ -4,9 +4,44 @@
 mod route53;
 
 use super::provider_script;
-use disco_model::network::dns::{DnsAccess, DnsCall, DnsProvider};
+use disco_model::{
+    base::error_chain::with_causes,
+    network::dns::{DnsAccess, DnsCall, DnsProvider},
+};
 use serde_json::json;
 use std::net::IpAddr;
+
+/// Why a record was not set. `String::from` gives the whole message with its causes.
+#[derive(Debug, thiserror::Error)]
+pub enum DnsError {
+    #[error("the cluster sets no DNS records")]
+    NoProvider,
+    #[error(transparent)]
+    Route53(Box<sigv4_ec2::Error>),
+    #[error(transparent)]
+    Script(#[from] disco_script::ProviderScriptError),
+    /// A refusal, or what cluster.js has thrown. It is only shown.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<sigv4_ec2::Error> for DnsError {
+    fn from(error: sigv4_ec2::Error) -> DnsError {
+        DnsError::Route53(Box::new(error))
+    }
+}
+
+impl From<String> for DnsError {
+    fn from(why: String) -> DnsError {
+        DnsError::Other(why)
+    }
+}
+
+impl From<DnsError> for String {
+    fn from(error: DnsError) -> String {
+        with_causes(&error)
+    }
+}
 
 /// Evaluates an expression in cluster.js, and waits until the evaluation has finished. The error is a message for the user.
 pub type Evaluate<'a> = &'a dyn Fn(String) -> Result<(), String>;
@@ -14,16 +49,16 @@ pub type Evaluate<'a> = &'a dyn Fn(String) -> Result<(), String>;
 /// Sets the addresses of a public name. Blocks its thread.
 ///
 /// # Errors
-/// A message for the user that says why the records could not be set.
-pub fn carry_out(call: &DnsCall, evaluate: Evaluate) -> Result<(), String> {
+/// Why the records could not be set.
+pub fn carry_out(call: &DnsCall, evaluate: Evaluate) -> Result<(), DnsError> {
     let DnsCall { access, name, addresses } = call;
     match access.provider {
-        DnsProvider::People => Err("the cluster sets no DNS records".into()),
+        DnsProvider::People => Err(DnsError::NoProvider),
         DnsProvider::Route53 => route53::set_addresses(access, name, addresses),
         DnsProvider::Provider => of_provider(access, "set_addresses", name, addresses.iter().map(IpAddr::to_string).collect()),
         DnsProvider::Script => {
             let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-            evaluate(format!("cluster.set_addresses({}, {})", json!(name), json!(addresses)))
+            evaluate(format!("cluster.set_addresses({}, {})", json!(name), json!(addresses))).map_err(DnsError::Other)
         }
     }
 }
@@ -31,21 +66,21 @@ pub fn carry_out(call: &DnsCall, evaluate: Evaluate) -> Result<(), String> {
 /// If `is_wanted`, adds a TXT record and waits until the provider's servers have it. Otherwise removes the record. Blocks its thread.
 ///
 /// # Errors
-/// A message for the user that says why the change failed.
-pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool, evaluate: Evaluate) -> Result<(), String> {
+/// Why the change failed.
+pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool, evaluate: Evaluate) -> Result<(), DnsError> {
     match access.provider {
-        DnsProvider::People => Err("the cluster sets no DNS records".into()),
+        DnsProvider::People => Err(DnsError::NoProvider),
         DnsProvider::Route53 => route53::set_text(access, name, text, is_wanted),
         DnsProvider::Provider => of_provider(access, "set_text", name, is_wanted.then(|| text.to_owned()).into_iter().collect()),
         DnsProvider::Script => {
             let texts = if is_wanted { vec![text] } else { Vec::new() };
-            evaluate(format!("cluster.set_text({}, {})", json!(name), json!(texts)))
+            evaluate(format!("cluster.set_text({}, {})", json!(name), json!(texts))).map_err(DnsError::Other)
         }
     }
 }
 
-fn of_provider(access: &DnsAccess, function: &str, name: &str, values: Vec<String>) -> Result<(), String> {
+fn of_provider(access: &DnsAccess, function: &str, name: &str, values: Vec<String>) -> Result<(), DnsError> {
     let called =
-        provider_script::with(access.login.as_ref(), access.cluster, |script| script.call(function, vec![name.into(), values.into()]))??;
-    called.map(drop).ok_or_else(|| format!("the provider's script has no function `{function}`"))
+        provider_script::with(access.login.as_ref(), access.cluster, |script| script.call(function, vec![name.into(), values.into()]))?;
+    called?.map(drop).ok_or_else(|| format!("the provider's script has no function `{function}`").into())
 }

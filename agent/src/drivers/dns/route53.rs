@@ -4,11 +4,12 @@
 //! The marker shows which addresses the cluster has set itself. The cluster never changes address records that do not match the marker.
 //! This also holds if someone has replaced the cluster's own records with others.
 
+use super::DnsError;
 use disco_model::{
-    base::{codec, error_chain::with_causes},
+    base::codec,
     network::dns::{DnsAccess, ROUTE53},
 };
-use sigv4_ec2::{Client, Credentials, Error, RecordChange, RecordSet};
+use sigv4_ec2::{Client, Credentials, RecordChange, RecordSet};
 use std::{
     net::IpAddr,
     thread,
@@ -22,12 +23,12 @@ const KNOWN_MAX: Duration = Duration::from_secs(90);
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 const NO_ZONE: &str = "the AWS account has no public zone for it in Route 53";
 
-pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]) -> Result<(), String> {
+pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]) -> Result<(), DnsError> {
     let client = client(access)?;
     let Some(zone) = zone_of(&client, name)? else {
-        return if addresses.is_empty() { Ok(()) } else { Err(NO_ZONE.into()) };
+        return if addresses.is_empty() { Ok(()) } else { Err(DnsError::Other(NO_ZONE.into())) };
     };
-    let mut known = client.record_sets(&zone, name).map_err(shown)?;
+    let mut known = client.record_sets(&zone, name)?;
     known.retain(|set| ["A", "AAAA", "CNAME"].contains(&set.kind.as_str()));
     // A wildcard name has its own marker, because `*.example.org` and `example.org` can belong to different clusters.
     let marker_name = name.strip_prefix("*.").map_or_else(|| format!("_disco.{name}"), |rest| format!("_disco-any.{rest}"));
@@ -37,7 +38,7 @@ pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]
         ttl: TTL_SECS,
         values: vec![quoted(&format!("{} {}", access.mark(), digest(sets)))],
     };
-    let markers = client.record_sets(&zone, &marker_name).map_err(shown)?;
+    let markers = client.record_sets(&zone, &marker_name)?;
     let marker = markers.into_iter().find(|set| set.kind == "TXT" && set.values.iter().any(|value| value.contains(&access.mark())));
     let is_own = marker.as_ref().is_some_and(|marker| marker.values == marker_of(&known).values);
     let wanted = sets_of(name, addresses);
@@ -45,7 +46,9 @@ pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]
     if let Some(other) = known.first().filter(|_| !is_own) {
         if !wanted.is_empty() {
             let kind = &other.kind;
-            return Err(format!("it has a record of type {kind} that this cluster has not made: delete it to let the cluster set its own"));
+            return Err(
+                format!("it has a record of type {kind} that this cluster has not made: delete it to let the cluster set its own").into()
+            );
         }
     } else {
         let is_left = |set: &&RecordSet| wanted.iter().all(|other| other.kind != set.kind);
@@ -60,7 +63,7 @@ pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]
         _ => changes.push(RecordChange::Upsert(new)),
     }
     // Route 53 applies the changes atomically, so the marker always matches the addresses.
-    if changes.is_empty() { Ok(()) } else { client.change_record_sets(&zone, &changes).map(drop).map_err(shown) }
+    if changes.is_empty() { Ok(()) } else { client.change_record_sets(&zone, &changes).map(drop).map_err(DnsError::from) }
 }
 
 /// The records that give the name these addresses.
@@ -80,10 +83,10 @@ fn digest(sets: &[RecordSet]) -> String {
 
 /// Adds `text` to the values of the name's TXT record if `is_wanted`, and otherwise removes it. Keeps the other values, because other
 /// clients may be requesting certificates for the same name.
-pub(super) fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool) -> Result<(), String> {
+pub(super) fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool) -> Result<(), DnsError> {
     let client = client(access)?;
-    let zone = zone_of(&client, name)?.ok_or(NO_ZONE)?;
-    let known = client.record_sets(&zone, name).map_err(shown)?.into_iter().find(|set| set.kind == "TXT");
+    let zone = zone_of(&client, name)?.ok_or_else(|| NO_ZONE.to_owned())?;
+    let known = client.record_sets(&zone, name)?.into_iter().find(|set| set.kind == "TXT");
     let text = quoted(text);
     let mut values = known.as_ref().map(|set| set.values.clone()).unwrap_or_default();
     values.retain(|value| *value != text);
@@ -95,18 +98,18 @@ pub(super) fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bo
         None if values.is_empty() => return Ok(()),
         _ => RecordChange::Upsert(RecordSet { name: name.into(), kind: "TXT".into(), ttl: TTL_SECS, values }),
     };
-    let change = client.change_record_sets(&zone, &[change]).map_err(shown)?;
+    let change = client.change_record_sets(&zone, &[change])?;
     let begun = Instant::now();
-    while is_wanted && !client.is_change_known(&change).map_err(shown)? {
+    while is_wanted && !client.is_change_known(&change)? {
         if begun.elapsed() > KNOWN_MAX {
-            return Err("the servers of Route 53 do not have the new record yet".into());
+            return Err("the servers of Route 53 do not have the new record yet".to_owned().into());
         }
         thread::sleep(LOOK_AGAIN);
     }
     Ok(())
 }
 
-fn client(access: &DnsAccess) -> Result<Client, String> {
+fn client(access: &DnsAccess) -> Result<Client, DnsError> {
     // Route 53 is a global service, so the region does not matter.
     let builder = Client::builder("us-east-1");
     let builder = match &access.login {
@@ -117,14 +120,14 @@ fn client(access: &DnsAccess) -> Result<Client, String> {
         }
         None => builder,
     };
-    builder.build().map_err(shown)
+    builder.build().map_err(DnsError::from)
 }
 
 /// The hosted zone whose name is the longest suffix of `name`.
-fn zone_of(client: &Client, name: &str) -> Result<Option<String>, String> {
+fn zone_of(client: &Client, name: &str) -> Result<Option<String>, DnsError> {
     let mut rest = name.strip_prefix("*.").unwrap_or(name);
     while rest.contains('.') {
-        if let Some(zone) = client.hosted_zone(rest).map_err(shown)? {
+        if let Some(zone) = client.hosted_zone(rest)? {
             return Ok(Some(zone));
         }
         rest = rest.split_once('.').map_or("", |(_, rest)| rest);
@@ -135,8 +138,4 @@ fn zone_of(client: &Client, name: &str) -> Result<Option<String>, String> {
 /// Puts the text in quotes, as a zone file does.
 fn quoted(text: &str) -> String {
     format!("\"{text}\"")
-}
-
-fn shown(error: Error) -> String {
-    with_causes(&error)
 }

@@ -5,6 +5,7 @@
 
 use super::{
     blobs::Store,
+    error::{ImageStoreError, cannot},
     manifest::{Blob, Choice, Manifest, bundle, parse},
     name::ImageName,
     record::ImageRecord,
@@ -39,9 +40,9 @@ struct Contents {
 /// `joins`: see `Work::Import`.
 ///
 /// # Errors
-/// The archive has no such image, or it cannot be read or stored. The error is a message for the user.
-pub(super) fn read(from: impl BufRead, store: &Store, wanted: Option<&str>, joins: Option<&[Digest]>) -> Result<Digest, String> {
-    let broken = |error| format!("cannot read the archive: {error}");
+/// The archive has no such image, or it cannot be read or stored.
+pub(super) fn read(from: impl BufRead, store: &Store, wanted: Option<&str>, joins: Option<&[Digest]>) -> Result<Digest, ImageStoreError> {
+    let broken = |error| cannot("read the archive")(error);
     let mut tar = Tar::new(inflate(from).map_err(broken)?);
     let mut contents = Contents::default();
     while let Some(entry) = tar.next_entry().map_err(broken)? {
@@ -58,12 +59,12 @@ pub(super) fn read(from: impl BufRead, store: &Store, wanted: Option<&str>, join
     let digest = joins.map_or(Ok(digest), |others| join(store, digest, others))?;
     let record = store.learn(&digest)?;
     match record.files().find(|layer| !store.has(layer)) {
-        Some(layer) => Err(format!("the archive lacks the layer {}", layer.digest)),
+        Some(layer) => Err(format!("the archive lacks the layer {}", layer.digest).into()),
         None => Ok(digest),
     }
 }
 
-fn join(store: &Store, image: Digest, others: &[Digest]) -> Result<Digest, String> {
+fn join(store: &Store, image: Digest, others: &[Digest]) -> Result<Digest, ImageStoreError> {
     let mut parts = BTreeMap::new();
     for other in others {
         parts.extend(store.learn(other)?.manifests);
@@ -73,20 +74,20 @@ fn join(store: &Store, image: Digest, others: &[Digest]) -> Result<Digest, Strin
         return Err("the image does not name its architecture".into());
     }
     parts.extend(own);
-    Ok(store.add(bundle(&parts).as_bytes()).map_err(|error| format!("cannot store the image: {error}"))?.digest)
+    Ok(store.add(bundle(&parts).as_bytes()).map_err(ImageStoreError::Disk)?.digest)
 }
 
 impl Contents {
-    fn add(&mut self, entry: &Entry, content: &mut impl Read, store: &Store) -> Result<(), String> {
+    fn add(&mut self, entry: &Entry, content: &mut impl Read, store: &Store) -> Result<(), ImageStoreError> {
         let name = plain(&String::from_utf8_lossy(&entry.path));
         if self.files.len() + self.links.len() == IMAGE_ARCHIVE_FILES_MAX {
-            return Err(format!("the archive has more than {IMAGE_ARCHIVE_FILES_MAX} files"));
+            return Err(format!("the archive has more than {IMAGE_ARCHIVE_FILES_MAX} files").into());
         }
         let target = String::from_utf8_lossy(&entry.link);
         match entry.kind {
             Kind::File => {
                 store.check_space(entry.size)?;
-                let blob = store.take(content).map_err(|error| format!("cannot store {name}: {error}"))?;
+                let blob = store.take(content).map_err(cannot(format!("store {name}")))?;
                 self.files.insert(name, blob);
             }
             Kind::HardLink => drop(self.links.insert(name, plain(&target))),
@@ -117,7 +118,7 @@ impl Contents {
 
     /// Reads an image in the format that `docker save` wrote before Docker 25. This format has no OCI manifest, so this function creates
     /// one.
-    fn old_image(&self, store: &Store, list: &[u8], wanted: Option<&str>) -> Result<Digest, String> {
+    fn old_image(&self, store: &Store, list: &[u8], wanted: Option<&str>) -> Result<Digest, ImageStoreError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Listed {
@@ -137,10 +138,10 @@ impl Contents {
                 "config": described("config.v1+json", blob(&image.config)?),
                 "layers": layers.collect::<Result<Vec<_>, String>>()?,
             });
-            let blob = store.add(manifest.to_string().as_bytes()).map_err(|error| format!("cannot store the image: {error}"))?;
+            let blob = store.add(manifest.to_string().as_bytes()).map_err(ImageStoreError::Disk)?;
             choices.push(Choice { blob, platform: None, names: image.repo_tags.unwrap_or_default() });
         }
-        choose(choices, wanted)
+        Ok(choose(choices, wanted)?)
     }
 }
 
@@ -196,9 +197,9 @@ mod tests {
             let config = add(json!({ "os": "linux", "architecture": go, "rootfs": { "diff_ids": [layer.digest.to_string()] } }));
             (add(json!({ "config": named(config), "layers": [named(layer)] })).digest, layer)
         });
-        assert!(store.learn(&other).unwrap_err().contains("there are linux/riscv64"));
+        assert!(String::from(store.learn(&other).unwrap_err()).contains("there are linux/riscv64"));
         let both = join(&store, own, &[join(&store, other, &[]).unwrap()]).unwrap();
-        assert_eq!(join(&store, other, &[own]), Ok(both));
+        assert_eq!(join(&store, other, &[own]).map_err(String::from), Ok(both));
         let record = store.learn(&both).unwrap();
         assert_eq!((record.layers, record.manifests.len(), record.documents.len()), (vec![own_layer], 2, 5));
         assert!(store.complete(&both).is_some());

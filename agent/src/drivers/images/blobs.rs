@@ -8,6 +8,7 @@
 //! checking the digest, and the file is fetched again.
 
 use super::{
+    error::{ImageStoreError, cannot},
     manifest::Blob,
     record::{Document, ImageRecord, PARTS_MAX},
 };
@@ -90,15 +91,15 @@ impl Store {
         Ok(is_damaged)
     }
 
-    pub(super) fn room(&self) -> Result<u64, String> {
-        File::open(&self.blobs).and_then(free_space::left).map_err(|error| format!("cannot read the free disk space: {error}"))
+    pub(super) fn room(&self) -> Result<u64, ImageStoreError> {
+        File::open(&self.blobs).and_then(free_space::left).map_err(cannot("read the free disk space"))
     }
 
     /// Checks that the disk has room for this many more bytes. If not, asks for it, and waits while the node makes some.
     ///
     /// # Errors
-    /// There is not enough room. The error is a message for the user.
-    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), String> {
+    /// There is not enough room.
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), ImageStoreError> {
         let free = || free_space::size(&self.blobs).map_or(0, |(_, free)| free >> 20);
         let (mut room, mut most, mut grown_at) = (self.room()?, free(), Instant::now());
         while let Some(ask) = self.asks_for_room.as_ref().filter(|_| room < bytes && grown_at.elapsed() < ROOM_GROWS_WITHIN) {
@@ -114,7 +115,7 @@ impl Store {
                 "the node's disk is too full: this image needs {} MiB, but images may take only {} MiB more; `disco node df` shows what takes the space",
                 bytes >> 20,
                 room >> 20
-            )),
+            ).into()),
             false => Ok(()),
         }
     }
@@ -198,19 +199,19 @@ impl Store {
     ///
     /// # Errors
     /// A document is missing or malformed, or the record cannot be written.
-    pub(super) fn learn(&self, digest: &Digest) -> Result<ImageRecord, String> {
+    pub(super) fn learn(&self, digest: &Digest) -> Result<ImageRecord, ImageStoreError> {
         let record = ImageRecord::read(*digest, |document| self.document(document))?;
-        self.write_record(digest, &record).map_err(|error| format!("cannot store the image: {error}"))?;
+        self.write_record(digest, &record).map_err(ImageStoreError::Disk)?;
         Ok(record)
     }
 
-    pub(super) fn document(&self, document: Document) -> Result<Vec<u8>, String> {
+    pub(super) fn document(&self, document: Document) -> Result<Vec<u8>, ImageStoreError> {
         let (Document::Manifest(digest) | Document::Config(digest)) = document;
         self.read(&digest, IMAGE_MANIFEST_BYTES_MAX).ok_or_else(|| match self.path(&digest).metadata().map(|about| about.len()) {
             Ok(bytes) if bytes > IMAGE_MANIFEST_BYTES_MAX as u64 => {
-                format!("the document {digest} has {bytes} bytes, but at most {IMAGE_MANIFEST_BYTES_MAX} are allowed")
+                format!("the document {digest} has {bytes} bytes, but at most {IMAGE_MANIFEST_BYTES_MAX} are allowed").into()
             }
-            _ => format!("the document {digest} is missing"),
+            _ => format!("the document {digest} is missing").into(),
         })
     }
 

@@ -7,6 +7,7 @@
 use super::{
     archive,
     blobs::{Part, Store},
+    error::{ImageStoreError, cannot},
     http::Failure,
     manifest::Blob,
     name::ImageName,
@@ -54,7 +55,7 @@ pub fn main() -> ExitCode {
     }
     let daemon = Arc::new(Daemon { socket: Mutex::new((socket, Instant::now())), done: AtomicU64::new(0), total: AtomicU64::new(0) });
     let report = Job::new(&order, daemon.clone()).and_then(|job| job.run(order.work));
-    daemon.report(&report.unwrap_or_else(Report::Failed));
+    daemon.report(&report.unwrap_or_else(|error| Report::Failed(error.into())));
     // Exiting also stops any threads that are still fetching other layers.
     ExitCode::SUCCESS
 }
@@ -111,8 +112,8 @@ struct Job {
 }
 
 impl Job {
-    fn new(order: &Order, daemon: Arc<Daemon>) -> Result<Job, String> {
-        let (store, asked) = (Store::open(Path::new(&order.folder)).map_err(|error| disk(&error))?, daemon.clone());
+    fn new(order: &Order, daemon: Arc<Daemon>) -> Result<Job, ImageStoreError> {
+        let (store, asked) = (Store::open(Path::new(&order.folder)).map_err(ImageStoreError::Disk)?, daemon.clone());
         let store = store.asking_for_room(move |bytes| asked.report(&Report::LacksRoom(bytes)));
         Ok(Job {
             store,
@@ -123,7 +124,7 @@ impl Job {
         })
     }
 
-    fn run(self, work: Work) -> Result<Report, String> {
+    fn run(self, work: Work) -> Result<Report, ImageStoreError> {
         match work {
             Work::Resolve { name, login } => self.resolve(name.parse()?, login),
             Work::Fetch { name, digest, login } => {
@@ -146,7 +147,7 @@ impl Job {
     }
 
     /// Repeats `attempt` until it succeeds or fails permanently, or until `self.patience` has passed.
-    fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T, Failure>) -> Result<T, String> {
+    fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T, Failure>) -> Result<T, ImageStoreError> {
         let mut patience = Patience::new(self.patience);
         loop {
             match attempt() {
@@ -161,26 +162,28 @@ impl Job {
         &self,
         name: ImageName,
         login: Option<Login>,
-        work: impl Fn(&Job, Registry) -> Result<Report, String>,
-    ) -> Result<Report, String> {
+        work: impl Fn(&Job, Registry) -> Result<Report, ImageStoreError>,
+    ) -> Result<Report, ImageStoreError> {
         let authorities = self.authorities.as_deref().map(Path::new);
         let hasty = Job { patience: self.patience.min(MIRROR_PATIENCE), ..self.clone() };
         let mut failures = String::new();
         for url in self.mirrors.iter().filter(|_| name.is_on_hub()) {
-            match work(&hasty, Registry::mirror(url, &name, authorities)) {
+            match work(&hasty, Registry::mirror(url, &name, authorities)).map_err(String::from) {
                 Ok(Report::LoginRefused(why)) | Err(why) => {
                     // Standard error is the daemon's log.
                     let _ = writeln!(io::stderr(), "the mirror {url} does not deliver {name}: {why}");
                     failures.push_str(&format!("; the mirror {url} has failed too: {why}"));
                 }
-                done => return done,
+                Ok(done) => return Ok(done),
             }
         }
         let registry = self.retry(|| Registry::open(name.clone(), login.clone(), authorities));
-        registry.and_then(|registry| work(self, registry)).map_err(|why| why + &failures)
+        registry
+            .and_then(|registry| work(self, registry))
+            .map_err(|error| if failures.is_empty() { error } else { (String::from(error) + &failures).into() })
     }
 
-    fn resolve(&self, name: ImageName, login: Option<Login>) -> Result<Report, String> {
+    fn resolve(&self, name: ImageName, login: Option<Login>) -> Result<Report, ImageStoreError> {
         if let Some(digest) = name.digest {
             return Ok(Report::Resolved(digest));
         }
@@ -196,10 +199,10 @@ impl Job {
         })
     }
 
-    fn fetch(&self, registry: Registry, digest: Digest) -> Result<(), String> {
+    fn fetch(&self, registry: Registry, digest: Digest) -> Result<(), ImageStoreError> {
         let registry = Arc::new(registry);
         let record = ImageRecord::read(digest, |document| self.document(&registry, document))?;
-        self.store.write_record(&digest, &record).map_err(|error| disk(&error))?;
+        self.store.write_record(&digest, &record).map_err(ImageStoreError::Disk)?;
         let mut missing: Vec<Blob> = Vec::new();
         for blob in record.files() {
             if !self.store.has(blob) && !missing.contains(blob) {
@@ -223,13 +226,13 @@ impl Job {
                     }
                 }
             };
-            thread::Builder::new().stack_size(STACK_BYTES).spawn(work).map_err(|error| format!("cannot start a thread: {error}"))?;
+            thread::Builder::new().stack_size(STACK_BYTES).spawn(work).map_err(cannot("start a thread"))?;
         }
         drop(report);
         reports.into_iter().collect()
     }
 
-    fn document(&self, registry: &Registry, document: Document) -> Result<Vec<u8>, String> {
+    fn document(&self, registry: &Registry, document: Document) -> Result<Vec<u8>, ImageStoreError> {
         let (Document::Manifest(digest) | Document::Config(digest)) = document;
         if let Some(json) = self.store.read(&digest, IMAGE_MANIFEST_BYTES_MAX) {
             return Ok(json);
@@ -246,12 +249,12 @@ impl Job {
         if digest_of(&json) != digest {
             return Err(other_bytes(&digest));
         }
-        self.store.add(&json).map_err(|error| disk(&error))?;
+        self.store.add(&json).map_err(ImageStoreError::Disk)?;
         Ok(json)
     }
 
-    fn layer(&self, registry: &Registry, blob: Blob) -> Result<(), String> {
-        let Some(mut part) = self.store.begin(blob).map_err(|error| disk(&error))? else {
+    fn layer(&self, registry: &Registry, blob: Blob) -> Result<(), ImageStoreError> {
+        let Some(mut part) = self.store.begin(blob).map_err(ImageStoreError::Disk)? else {
             self.daemon.add(blob.bytes);
             return Ok(());
         };
@@ -260,7 +263,7 @@ impl Job {
         let mut is_second_try = false;
         loop {
             match self.copy(registry, blob.digest, &mut part)? {
-                None if part.finish().map_err(|error| disk(&error))? => return Ok(()),
+                None if part.finish().map_err(ImageStoreError::Disk)? => return Ok(()),
                 // The digest is wrong. Bytes that an earlier process stored may be damaged, for example by a power cut, so download the
                 // whole blob once more.
                 None if !is_second_try => is_second_try = true,
@@ -271,7 +274,7 @@ impl Job {
     }
 
     /// Downloads the missing part of a blob. Returns `None` if all bytes have arrived, and otherwise the failure that stopped the download.
-    fn copy(&self, registry: &Registry, digest: Digest, part: &mut Part) -> Result<Option<Failure>, String> {
+    fn copy(&self, registry: &Registry, digest: Digest, part: &mut Part) -> Result<Option<Failure>, ImageStoreError> {
         if part.left() == 0 {
             return Ok(None);
         }
@@ -280,7 +283,7 @@ impl Job {
             Err(failure) => return Ok(Some(failure)),
         };
         if left_out != part.at() {
-            part.restart().map_err(|error| disk(&error))?;
+            part.restart().map_err(ImageStoreError::Disk)?;
         }
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
@@ -289,7 +292,7 @@ impl Job {
                 Ok(0) => return Ok(Some(Failure::temporary("the registry sends only a part of a layer"))),
                 Ok(read) if read as u64 > part.left() => return Err(other_bytes(&digest)),
                 Ok(read) => {
-                    part.write(&buffer[..read]).map_err(|error| disk(&error))?;
+                    part.write(&buffer[..read]).map_err(ImageStoreError::Disk)?;
                     self.daemon.add(read as u64);
                 }
                 Err(error) => return Ok(Some(Failure::temporary(format!("the connection to the registry broke: {error}")))),
@@ -297,7 +300,7 @@ impl Job {
         }
     }
 
-    fn unpack(&self, runner: &Path, layers: &[Digest], blobs: &[Blob], missing: &[Digest]) -> Result<(), String> {
+    fn unpack(&self, runner: &Path, layers: &[Digest], blobs: &[Blob], missing: &[Digest]) -> Result<(), ImageStoreError> {
         let total = layers.iter().zip(blobs).filter(|(layer, _)| missing.contains(layer)).map(|(_, blob)| blob.bytes).sum();
         self.daemon.total.store(total, Ordering::Relaxed);
         for (index, (layer, blob)) in layers.iter().zip(blobs).enumerate().filter(|(_, (layer, _))| missing.contains(layer)) {
@@ -307,17 +310,17 @@ impl Job {
                 Ok(Some(LayerAnswer::Full { why })) => {
                     // The task's next attempt finds the room. Few layers grow to more than four times their size.
                     let _ = self.store.check_space(4 * blob.bytes);
-                    return Err(format!("cannot unpack the layer {}: {why}", blob.digest));
+                    return Err(format!("cannot unpack the layer {}: {why}", blob.digest).into());
                 }
                 Ok(Some(LayerAnswer::Refused(why))) => {
                     let again = match self.store.delete_damaged(&blob.digest) {
                         Ok(true) => "; it was damaged on this node, and will be fetched again",
                         _ => "",
                     };
-                    return Err(format!("cannot unpack the layer {}: {why}{again}", blob.digest));
+                    return Err(format!("cannot unpack the layer {}: {why}{again}", blob.digest).into());
                 }
                 Ok(None) => return Err("the process that runs tasks has ended".into()),
-                Err(error) => return Err(format!("cannot give a layer to the process that runs tasks: {error}")),
+                Err(error) => return Err(cannot("give a layer to the process that runs tasks")(error)),
             }
         }
         Ok(())
@@ -341,10 +344,6 @@ fn pinned(name: &str, digest: Digest) -> Result<ImageName, String> {
     Ok(ImageName { digest: Some(digest), ..name.parse()? })
 }
 
-fn disk(error: &io::Error) -> String {
-    format!("cannot store the image: {error}")
-}
-
-fn other_bytes(digest: &Digest) -> String {
-    format!("the registry was asked for {digest}, but sent data with another digest")
+fn other_bytes(digest: &Digest) -> ImageStoreError {
+    format!("the registry was asked for {digest}, but sent data with another digest").into()
 }

@@ -241,7 +241,7 @@ pub(crate) fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>
     }
     let settings = document.config.unwrap_or_default();
     let config = ImageConfig {
-        layers: digests.iter().map(|digest| digest.parse()).collect::<Result<_, String>>()?,
+        layers: digests.iter().map(|digest| digest.parse()).collect::<Result<_, _>>()?,
         entrypoint: settings.entrypoint.unwrap_or_default(),
         command: settings.cmd.unwrap_or_default(),
         env: settings.env.unwrap_or_default(),

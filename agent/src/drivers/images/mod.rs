@@ -9,6 +9,7 @@ mod blobs;
 mod bucket;
 mod child;
 mod ecr;
+mod error;
 pub mod fetch;
 mod for_builds;
 mod health;
@@ -26,6 +27,8 @@ mod registry;
 mod retries;
 mod server;
 
+pub use error::ImageStoreError;
+pub(crate) use error::cannot;
 pub use manifest::Blob;
 pub use name::ImageName;
 pub(crate) use name::mirror;
@@ -47,6 +50,7 @@ use async_io::Timer;
 use disco_model::{
     base::{
         digest::Digest,
+        error_chain::with_causes,
         limits::{IMAGES_FETCHED_MAX, NODE_LAYERS_MAX},
     },
     services::{
@@ -185,7 +189,11 @@ impl Images {
         if let Some(digest) = name.parse::<ImageName>().map_err(Unresolved::Other)?.digest {
             return Ok(digest);
         }
-        match self.child(RESOLVE_PATIENCE, Work::Resolve { name: name.to_owned(), login }, |_| {}).await.map_err(Unresolved::Other)? {
+        match self
+            .child(RESOLVE_PATIENCE, Work::Resolve { name: name.to_owned(), login }, |_| {})
+            .await
+            .map_err(|error| Unresolved::Other(error.into()))?
+        {
             Report::Resolved(digest) => Ok(digest),
             Report::LoginRefused(why) => Err(Unresolved::LoginRefused(why)),
             _ => Err(Unresolved::Other(format!("cannot find out which image `{name}` is"))),
@@ -196,14 +204,14 @@ impl Images {
     /// `is_enough`: whether a stored record will do, which may be from an earlier release.
     ///
     /// # Errors
-    /// A message for the user.
+    /// The image cannot be fetched, or its registry does not describe it.
     pub async fn describe(
         &self,
         image: &Image,
         login: Option<Login>,
         is_pushed: bool,
         is_enough: fn(&ImageConfig) -> bool,
-    ) -> Result<ImageConfig, String> {
+    ) -> Result<ImageConfig, ImageStoreError> {
         let (store, digest) = (self.store.clone(), image.digest.ok_or("the digest of the image is unknown")?);
         if let Some(record) = helpers::unblock(move || store.record(&digest)).await.filter(|record| is_enough(&record.config)) {
             return Ok(record.config);
@@ -219,7 +227,7 @@ impl Images {
 
     /// Gets an image from another node or from its registry, unless this node already has it. Resumes where an earlier call left off. To
     /// cancel the download, drop the future. `progress` is called with the percentage that is done.
-    pub async fn fetch(&self, image: &Image, login: Option<Login>, progress: impl Fn(u8)) -> Result<ImageConfig, String> {
+    pub async fn fetch(&self, image: &Image, login: Option<Login>, progress: impl Fn(u8)) -> Result<ImageConfig, ImageStoreError> {
         let digest = image.digest.ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
         if let Some(config) = self.config(digest).await {
             return Ok(config);
@@ -234,11 +242,11 @@ impl Images {
                 };
                 if !self.copy_from_any(image, digest, &progress).await? {
                     if owner(&image.name).is_some() {
-                        return Err(format!("no reachable node has {}; `disco apply` sends it again", image.name));
+                        return Err(format!("no reachable node has {}; `disco apply` sends it again", image.name).into());
                     }
                     self.child(FETCH_PATIENCE, work, progress).await?;
                 }
-                self.config(digest).await.ok_or_else(|| "some of its files are missing after the download".to_owned())
+                self.config(digest).await.ok_or_else(|| "some of its files are missing after the download".into())
             }
         };
         self.share(digest, &progress, fetch).await
@@ -246,14 +254,14 @@ impl Images {
 
     /// Passes the layers of a fetched image to the runner, except for layers that the runner already has. `runner` is the path of the
     /// runner's socket.
-    pub async fn unpack(&self, digest: Digest, runner: &Path, progress: impl Fn(u8)) -> Result<(), String> {
+    pub async fn unpack(&self, digest: Digest, runner: &Path, progress: impl Fn(u8)) -> Result<(), ImageStoreError> {
         let record = self.complete(digest).await.ok_or("the image is not on this node")?;
         if !record.manifests.is_empty() && !record.manifests.contains_key(ARCH) {
-            return Err(format!("the image was not built for {ARCH}; `disco apply` builds it"));
+            return Err(format!("the image was not built for {ARCH}; `disco apply` builds it").into());
         }
         let missing = async || {
             let request = Request::Layers { wanted: record.config.layers.clone(), keep: None };
-            ask(runner, request).await.map_err(|error| format!("cannot reach the process that runs tasks: {error}"))
+            ask(runner, request).await.map_err(cannot("reach the process that runs tasks"))
         };
         if missing().await?.is_empty() {
             return Ok(());
@@ -331,8 +339,8 @@ impl Images {
         &self,
         digest: Digest,
         progress: &impl Fn(u8),
-        work: impl AsyncFnOnce(&Transfer) -> Result<T, String>,
-    ) -> Result<T, String> {
+        work: impl AsyncFnOnce(&Transfer) -> Result<T, ImageStoreError>,
+    ) -> Result<T, ImageStoreError> {
         let transfer = self.transfer(digest);
         let failed = || transfer.failed.lock().unwrap_or_else(PoisonError::into_inner);
         let mut turn = pin!(transfer.turn.lock());
@@ -347,36 +355,36 @@ impl Images {
             }
         };
         if let Some(why) = failed().clone() {
-            return Err(why);
+            return Err(why.into());
         }
         let _place = self.places.acquire().await;
         let _arriving = self.arriving();
         let done = work(&transfer).await;
-        if let Err(why) = &done {
-            *failed() = Some(why.clone());
+        if let Err(error) = &done {
+            *failed() = Some(with_causes(error));
         }
         done
     }
 
     /// Imports an image from the output of `docker save` or `podman save`, or from an OCI layout. The archive may be compressed. `archive`
     /// is a file, a pipe or a socket. `name` selects the image if the archive contains several. Returns the image's digest.
-    pub async fn import(&self, archive: OwnedFd, name: Option<String>) -> Result<Digest, String> {
+    pub async fn import(&self, archive: OwnedFd, name: Option<String>) -> Result<Digest, ImageStoreError> {
         self.import_with(archive, Work::Import { name, joins: None }).await
     }
 
-    async fn import_with(&self, archive: OwnedFd, work: Work) -> Result<Digest, String> {
+    async fn import_with(&self, archive: OwnedFd, work: Work) -> Result<Digest, ImageStoreError> {
         match self.child_with(Duration::ZERO, work, archive.into(), |_| {}).await? {
             Report::Resolved(digest) => Ok(digest),
             _ => Err("the archive has no image".into()),
         }
     }
 
-    async fn child(&self, patience: Duration, work: Work, progress: impl Fn(u8)) -> Result<Report, String> {
+    async fn child(&self, patience: Duration, work: Work, progress: impl Fn(u8)) -> Result<Report, ImageStoreError> {
         self.child_with(patience, work, Stdio::null(), progress).await
     }
 
     /// Starts a child that does the work, and returns the child's last message.
-    async fn child_with(&self, patience: Duration, work: Work, input: Stdio, progress: impl Fn(u8)) -> Result<Report, String> {
+    async fn child_with(&self, patience: Duration, work: Work, input: Stdio, progress: impl Fn(u8)) -> Result<Report, ImageStoreError> {
         let text = |path: &PathBuf| path.to_string_lossy().into_owned();
         let order = Order {
             folder: text(&self.setting.folder),
@@ -385,14 +393,13 @@ impl Images {
             work,
             mirrors: self.setting.mirrors.clone(),
         };
-        let failed = |error: io::Error| format!("the process that fetches images has failed: {error}");
         let _arriving = self.arriving();
-        let mut child = FetchChild::start(&self.setting.program, &order, input).await.map_err(failed)?;
+        let mut child = FetchChild::start(&self.setting.program, &order, input).await.map_err(ImageStoreError::Child)?;
         loop {
-            match child.next().await.map_err(failed)? {
+            match child.next().await.map_err(ImageStoreError::Child)? {
                 Report::Percent(percent) => progress(percent),
                 Report::LacksRoom(bytes) => self.room.want(bytes),
-                Report::Failed(why) => return Err(why),
+                Report::Failed(why) => return Err(why.into()),
                 last => return Ok(last),
             }
         }

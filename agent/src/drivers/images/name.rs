@@ -73,7 +73,7 @@ impl FromStr for ImageName {
             return Err(invalid(&format!("leave out `{scheme}://`: `{rest}`")));
         }
         let (name, digest) = match text.split_once('@') {
-            Some((name, digest)) => (name, Some(digest.parse::<Digest>().map_err(|why| invalid(&why))?)),
+            Some((name, digest)) => (name, Some(digest.parse::<Digest>().map_err(|error| invalid(&error.to_string()))?)),
             None => (text, None),
         };
         let (registry, rest) = match name.split_once('/') {

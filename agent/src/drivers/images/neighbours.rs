@@ -3,7 +3,7 @@
 //! The documents (index, manifest, configuration) that another node sends for an image cannot be trusted. So this node verifies their
 //! digests. Its child process `discod __fetch` then parses the documents to find out which layers the image has.
 
-use super::{Images, blobs::Part, manifest::Blob, order::Work, record::PARTS_MAX};
+use super::{Images, blobs::Part, error::ImageStoreError, manifest::Blob, order::Work, record::PARTS_MAX};
 use crate::drivers::{
     inbox::ReplicaHandle,
     peers::{ImageDocuments, ImageSource, Peers},
@@ -88,7 +88,7 @@ impl Images {
     ///
     /// # Errors
     /// No node can provide the image now, and no registry has it because it was pushed by a user.
-    pub(super) async fn copy_from_any(&self, image: &Image, digest: Digest, progress: &impl Fn(u8)) -> Result<bool, String> {
+    pub(super) async fn copy_from_any(&self, image: &Image, digest: Digest, progress: &impl Fn(u8)) -> Result<bool, ImageStoreError> {
         let Some(neighbours) = &self.neighbours else { return Ok(false) };
         let (since, mut failed, mut last) = (Instant::now(), BTreeSet::new(), None);
         loop {
@@ -96,7 +96,7 @@ impl Images {
             sources.nodes.retain(|(node, _)| !failed.contains(node));
             let (source, documents) = neighbours.ask(digest, &sources.nodes, sources.is_complete).await;
             if let Some(source) = source {
-                match self.copy_files(&source, &documents.documents, digest, progress).await {
+                match self.copy_files(&source, &documents.documents, digest, progress).await.map_err(String::from) {
                     Ok(()) => return Ok(true),
                     Err(why) => {
                         log::info!("cannot copy the image {image} from node {}: {why}", source.node);
@@ -113,7 +113,7 @@ impl Images {
                 let name = &image.name;
                 let why = last.unwrap_or_else(|| "no reachable manager has it".into());
                 let again = if owner(name).is_some() { "disco apply".into() } else { format!("disco image push {name}") };
-                return Err(format!("cannot get the pushed image `{name}` from another node: {why}; `{again}` sends it again"));
+                return Err(format!("cannot get the pushed image `{name}` from another node: {why}; `{again}` sends it again").into());
             }
             failed.clear();
             Timer::after(PAUSE).await;
@@ -121,7 +121,7 @@ impl Images {
     }
 
     /// Copies an image from the node `from`, unless the local store already has it.
-    pub async fn copy(&self, digest: Digest, from: (NodeId, &str), progress: impl Fn(u8)) -> Result<(), String> {
+    pub async fn copy(&self, digest: Digest, from: (NodeId, &str), progress: impl Fn(u8)) -> Result<(), ImageStoreError> {
         let neighbours = self.neighbours.as_ref().ok_or("this node knows no other nodes")?;
         let source = neighbours.peers.image_source(from.0, from.1, digest, true);
         let copy = async |_: &_| match self.config(digest).await {
@@ -140,7 +140,7 @@ impl Images {
         documents: &[(Digest, u64)],
         digest: Digest,
         progress: &impl Fn(u8),
-    ) -> Result<(), String> {
+    ) -> Result<(), ImageStoreError> {
         let is_small = |(_, bytes): &(Digest, u64)| *bytes <= IMAGE_MANIFEST_BYTES_MAX as u64;
         if documents.is_empty() || documents.len() > DOCUMENTS_MAX || !documents.iter().all(is_small) {
             return Err("it does not have the image".into());
@@ -155,7 +155,7 @@ impl Images {
             let missing: BTreeSet<(Digest, u64)> =
                 known.files().filter(|layer| !store.has(layer)).map(|layer| (layer.digest, layer.bytes)).collect();
             store.check_space(missing.iter().map(|(_, bytes)| bytes).sum())?;
-            Ok::<_, String>(missing)
+            Ok::<_, ImageStoreError>(missing)
         });
         let missing = missing.await?;
         let total = missing.iter().map(|(_, bytes)| bytes).sum::<u64>().max(1);
@@ -172,9 +172,9 @@ impl Images {
     }
 
     /// Copies one file. Reports progress by calling `tell` with the number of bytes that this node has so far.
-    async fn copy_file(&self, source: &ImageSource, piece: Blob, tell: &impl Fn(u64)) -> Result<(), String> {
+    async fn copy_file(&self, source: &ImageSource, piece: Blob, tell: &impl Fn(u64)) -> Result<(), ImageStoreError> {
         let store = self.store.clone();
-        let Some(mut part) = helpers::unblock(move || store.begin(piece)).await.map_err(disk)? else { return Ok(()) };
+        let Some(mut part) = helpers::unblock(move || store.begin(piece)).await.map_err(ImageStoreError::Disk)? else { return Ok(()) };
         // The bytes from an earlier try may be damaged, for example by a power cut. In that case, the second iteration downloads the whole
         // file again.
         for _ in 0..2 {
@@ -183,7 +183,7 @@ impl Images {
                 let (now, ended) = copy_some(source, piece.digest, part, tell).await?;
                 part = now;
                 if part.at() == before {
-                    return Err(ended.unwrap_or_else(|| "it sends only a part of a file".into()));
+                    return Err(ended.unwrap_or_else(|| "it sends only a part of a file".into()).into());
                 }
             }
             let (now, is_whole) = helpers::unblock(move || {
@@ -191,17 +191,17 @@ impl Images {
                 (part, is_whole)
             })
             .await;
-            if is_whole.map_err(disk)? {
+            if is_whole.map_err(ImageStoreError::Disk)? {
                 return Ok(());
             }
             part = now;
         }
-        Err(format!("it was asked for {}, but sent data with another digest", piece.digest))
+        Err(format!("it was asked for {}, but sent data with another digest", piece.digest).into())
     }
 }
 
 /// Copies the next bytes of a file until the stream ends. If the stream failed, also returns the reason.
-async fn copy_some(source: &ImageSource, file: Digest, part: Part, tell: &impl Fn(u64)) -> Result<(Part, Option<String>), String> {
+async fn copy_some(source: &ImageSource, file: Digest, part: Part, tell: &impl Fn(u64)) -> Result<(Part, Option<String>), ImageStoreError> {
     let mut at = part.at();
     let mut pieces = source.file(file, at).await.map_err(|status| status.message().to_owned())?;
     let (sender, received) = async_channel::bounded::<Vec<u8>>(AHEAD);
@@ -228,9 +228,5 @@ async fn copy_some(source: &ImageSource, file: Digest, part: Part, tell: &impl F
         }
     };
     drop(sender);
-    Ok((writing.await.map_err(disk)?, ended))
-}
-
-fn disk(error: io::Error) -> String {
-    format!("cannot store the image: {error}")
+    Ok((writing.await.map_err(ImageStoreError::Disk)?, ended))
 }

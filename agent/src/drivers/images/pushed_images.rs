@@ -1,7 +1,12 @@
 //! Images that users have uploaded (pushed) to the cluster. Every manager keeps a copy of each such image, so that no image is lost if one
 //! node fails.
 
-use super::{Images, Transfer, manifest::Blob, order::Work};
+use super::{
+    Images, Transfer,
+    error::{ImageStoreError, cannot},
+    manifest::Blob,
+    order::Work,
+};
 use async_io::Timer;
 use disco_model::{base::digest::Digest, io::Input, services::container::Image};
 use std::{
@@ -33,7 +38,7 @@ pub struct NewImage {
 
 impl Images {
     /// Imports an image from an archive, like `import`. Concurrent calls run one after the other. `joins`: see `Work::Import`.
-    pub async fn take(&self, archive: OwnedFd, name: String, joins: Option<Vec<Digest>>) -> Result<NewImage, String> {
+    pub async fn take(&self, archive: OwnedFd, name: String, joins: Option<Vec<Digest>>) -> Result<NewImage, ImageStoreError> {
         let _turn = self.importing.lock().await;
         let _arriving = self.arriving();
         let digest = self.import_with(archive, Work::Import { name: Some(name), joins }).await?;
@@ -41,7 +46,7 @@ impl Images {
         let record = self.complete(digest).await.ok_or("some of its files are missing")?;
         let store = self.store.clone();
         let synced = disco_os::helpers::unblock(move || store.sync(&digest, &record).map(|()| record)).await;
-        let record = synced.map_err(|error| format!("cannot store it: {error}"))?;
+        let record = synced.map_err(cannot("store it"))?;
         Ok(NewImage {
             digest,
             bytes: record.files().map(|file| file.bytes).sum(),
@@ -70,7 +75,7 @@ impl Images {
         loop {
             let mut missing = Vec::new();
             for image in images {
-                if let Err(why) = self.fetch(&image, None, |_| {}).await {
+                if let Err(why) = self.fetch(&image, None, |_| {}).await.map_err(String::from) {
                     log::warn!("this manager lacks the image {image}: {why}");
                     missing.push(image);
                 }

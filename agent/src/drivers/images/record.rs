@@ -1,6 +1,9 @@
 //! The parsed form of an image's JSON documents. A node stores it to avoid parsing the JSON again.
 
-use super::manifest::{Blob, Manifest, Platform, choose, is_bundle, parse, parse_config};
+use super::{
+    error::ImageStoreError,
+    manifest::{Blob, Manifest, Platform, choose, is_bundle, parse, parse_config},
+};
 use disco_model::{
     base::digest::Digest,
     services::{container::ImageConfig, service::is_name},
@@ -48,7 +51,10 @@ impl ImageRecord {
     ///
     /// # Errors
     /// The documents cannot be read, or there is no image for this platform.
-    pub(super) fn read(digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<ImageRecord, String> {
+    pub(super) fn read(
+        digest: Digest,
+        mut read: impl FnMut(Document) -> Result<Vec<u8>, ImageStoreError>,
+    ) -> Result<ImageRecord, ImageStoreError> {
         let json = read(Document::Manifest(digest))?;
         let choices = match parse(&json)? {
             Manifest::Index(choices) if is_bundle(&json) && (1..=PARTS_MAX).contains(&choices.len()) => choices,
@@ -70,8 +76,8 @@ impl ImageRecord {
     pub(super) fn read_one(
         mut digest: Digest,
         takes_any: bool,
-        read: &mut dyn FnMut(Document) -> Result<Vec<u8>, String>,
-    ) -> Result<ImageRecord, String> {
+        read: &mut dyn FnMut(Document) -> Result<Vec<u8>, ImageStoreError>,
+    ) -> Result<ImageRecord, ImageStoreError> {
         let (platform, mut documents) = (Platform::here(), Vec::new());
         for _ in 0..MANIFESTS_MAX {
             let json = read(Document::Manifest(digest))?;
@@ -116,12 +122,15 @@ impl ImageRecord {
 ///
 /// # Errors
 /// A document cannot be read, or is malformed.
-pub(crate) fn config_of(mut digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<ImageConfig, String> {
+pub(crate) fn config_of(
+    mut digest: Digest,
+    mut read: impl FnMut(Document) -> Result<Vec<u8>, ImageStoreError>,
+) -> Result<ImageConfig, ImageStoreError> {
     for _ in 0..MANIFESTS_MAX {
         match parse(&read(Document::Manifest(digest))?)? {
             Manifest::Index(choices) => digest = choose(&choices, &Platform::here()).or_else(|why| choices.first().ok_or(why))?.blob.digest,
             Manifest::Image { config, layers } => {
-                return parse_config(&read(Document::Config(config.digest))?, layers.len(), None);
+                return Ok(parse_config(&read(Document::Config(config.digest))?, layers.len(), None)?);
             }
         }
     }
@@ -132,7 +141,10 @@ pub(crate) fn config_of(mut digest: Digest, mut read: impl FnMut(Document) -> Re
 ///
 /// # Errors
 /// A document cannot be read, or is malformed.
-pub(crate) fn platforms_of(digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<Vec<String>, String> {
+pub(crate) fn platforms_of(
+    digest: Digest,
+    mut read: impl FnMut(Document) -> Result<Vec<u8>, ImageStoreError>,
+) -> Result<Vec<String>, ImageStoreError> {
     let platforms: Option<Vec<Platform>> = match parse(&read(Document::Manifest(digest))?)? {
         Manifest::Index(choices) => choices.into_iter().map(|choice| choice.platform).collect(),
         Manifest::Image { config, .. } => serde_json::from_slice(&read(Document::Config(config.digest))?).ok().map(|one| vec![one]),

@@ -101,7 +101,7 @@ async fn answer(manager: &Channel, port: &Callbacks) -> Result<(), Status> {
     while let Some(request) = requests.message().await? {
         let id = request.id.as_slice().try_into().map_err(|_| Status::invalid_argument("the id of a callback has the wrong length"))?;
         let called = with_timeout(ChannelLimits::default().connect_timeout, port.call_back(manager.address(), id)).await;
-        if let Err(why) = called.unwrap_or_else(|| Err("no answer".into())) {
+        if let Err(why) = called.unwrap_or_else(|| Err("no answer".to_owned().into())) {
             log::debug!("cannot call {} back: {why}", manager.address());
         }
     }

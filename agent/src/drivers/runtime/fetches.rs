@@ -1,7 +1,7 @@
 //! Fetches the images of tasks, and hands their layers to the runner. Removes images that no task needs any more.
 
 use super::{Place, Report, connect::connect};
-use crate::drivers::images::{CleanUp, Images, Login};
+use crate::drivers::images::{CleanUp, ImageStoreError, Images, Login, cannot};
 use async_io::Timer;
 use disco_model::{
     base::digest::Digest,
@@ -103,14 +103,14 @@ impl Fetches {
                 }
                 fetches.fetch(&image, login.as_ref().and_then(Login::of), |percent| tell(ImageNews::Percent(percent))).await
             };
-            let fetched = all.await;
+            let fetched = all.await.map_err(String::from);
             tell(fetched.map_or_else(ImageNews::Failed, |()| ImageNews::There));
         };
         let fetch = self.spawner.0.spawn(fetch);
         self.begun().insert((number, version.is_some()), fetch);
     }
 
-    async fn fetch(&self, image: &Image, login: Option<Login>, report: impl Fn(u8)) -> Result<(), String> {
+    async fn fetch(&self, image: &Image, login: Option<Login>, report: impl Fn(u8)) -> Result<(), ImageStoreError> {
         let reported = AtomicU8::new(0);
         let progress = |percent: u8| {
             let step = percent.min(99) / STEP * STEP;
@@ -126,7 +126,7 @@ impl Fetches {
         self.images.fetch(image, login, |percent| progress(percent / 5 * 4)).await?;
         let digest = image.digest.ok_or("the digest of its image is unknown")?;
         let runner = connect(&self.place, self.node.node).await;
-        let _runner = runner.map_err(|error| format!("cannot reach the process that runs tasks: {error}"))?;
+        let _runner = runner.map_err(cannot("reach the process that runs tasks"))?;
         self.images.unpack(digest, &self.place.socket(), |percent| progress(80 + percent / 5)).await
     }
 

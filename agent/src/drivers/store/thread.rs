@@ -1,7 +1,7 @@
 //! The store has its own thread, so that a slow disk does not delay heartbeats.
 
-use super::Store;
-use disco_model::{base::error_chain::with_causes, io::Batch};
+use super::{Store, StoreError};
+use disco_model::io::Batch;
 use std::{
     io,
     sync::mpsc::{SyncSender, sync_channel},
@@ -25,13 +25,13 @@ pub struct StoreHandle {
 ///
 /// # Errors
 /// The thread cannot be started.
-pub fn spawn(mut store: Store, completion: Box<dyn Fn(Result<u64, String>) + Send>) -> io::Result<StoreHandle> {
+pub fn spawn(mut store: Store, completion: Box<dyn Fn(Result<u64, StoreError>) + Send>) -> io::Result<StoreHandle> {
     let (jobs, incoming) = sync_channel::<(u64, Batch)>(WAITING_MAX);
     let work = move || {
         for (number, batch) in incoming {
             match store.write(&batch) {
                 Ok(()) => completion(Ok(number)),
-                Err(error) => return completion(Err(with_causes(&error))),
+                Err(error) => return completion(Err(error)),
             }
         }
     };

@@ -39,7 +39,7 @@ fn records_that_somebody_else_has_set_are_never_changed() {
         let login = Some(SecretValue::new(login.clone().into_bytes()));
         let access = DnsAccess { provider: DnsProvider::Route53, login, cluster: disco_model::base::ids::ClusterId(1) };
         let addresses = addresses.iter().map(|address| address.parse().expect("an address")).collect();
-        carry_out(&DnsCall { access, name: name.into(), addresses }, &|_| Err("no script has a part in this".into()))
+        carry_out(&DnsCall { access, name: name.into(), addresses }, &|_| Err("no script has a part in this".into())).map_err(String::from)
     };
     let (id, secret) = login.split_once(':').expect("the login has two parts");
     let client = Client::builder("us-east-1").credentials(Credentials::new(id, secret, None)).build().expect("the settings are valid");

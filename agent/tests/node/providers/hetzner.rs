@@ -58,12 +58,12 @@ impl There {
             let script = idle.unwrap_or_else(|| script_of(module.clone()));
             let outcome = script.call(function, args);
             scripts.lock().expect("no call panics").push(script);
-            outcome
+            Ok(outcome?)
         })
     }
 
     fn call<const N: usize>(&self, function: &str, args: [Value; N]) -> Result<Value, String> {
-        self.functions()(function, args.into()).map(|value| value.expect("the script has the function"))
+        self.functions()(function, args.into()).map(|value| value.expect("the script has the function")).map_err(|error| error.to_string())
     }
 
     fn state(&self) -> Value {
@@ -142,7 +142,8 @@ fn only_a_clear_refusal_ends_a_launch_and_a_list_is_whole_or_fails() {
 
     // With the token of another project, a leader must conclude nothing about any machine.
     let other = script_of(ProviderModule { token: there.cloud.variable("OTHER_TOKEN").into(), ..there.module.clone() });
-    let leader = ScriptProvider::new(Box::new(move |function, args| other.call(function, args)), CLUSTER, Some(seen[0].address.clone()));
+    let leader =
+        ScriptProvider::new(Box::new(move |function, args| Ok(other.call(function, args)?)), CLUSTER, Some(seen[0].address.clone()));
     fails(list(&leader), false, "another project");
     fails(carry_out(&leader, &ProviderCall::Terminate { id: seen[1].id.clone() }), false, "another project");
     there.order("/settings", json!({ "revoked": true }));
@@ -164,7 +165,7 @@ fn dns_records_are_set_in_the_longest_zone_and_only_the_clusters_own_are_changed
 
     let other = script_of(ProviderModule { cluster: ClusterId(1).to_string(), ..there.module.clone() });
     let taken = other.call("set_addresses", vec![json!("example.org"), json!(["203.0.113.3"])]);
-    assert!(taken.is_err_and(|why| why.contains("has not made")));
+    assert!(taken.is_err_and(|why| why.to_string().contains("has not made")));
     assert_eq!((other.call("clean_up", Vec::new()), records().len()), (Ok(Some(json!(true))), 2));
     assert_eq!(there.call("clean_up", []), Ok(json!(true)));
     assert_eq!(there.state(), json!({ "servers": [], "firewalls": [], "networks": [], "ssh_keys": [], "rrsets": [], "fouls": [] }));
@@ -193,7 +194,15 @@ fn a_script_cannot_put_the_token_into_a_message_or_a_result_by_mistake() {
     let text = "export function list(cloud) { throw new Error(`no ${cloud.token} ${encodeURIComponent(cloud.token)}`); }\nexport const set_up = (cloud) => cloud;";
     let script =
         script_of(ProviderModule { file: "p.js".into(), text: text.into(), token: "hid/den=".into(), ..ProviderModule::default() });
-    assert!(script.call("list", Vec::new()).is_err_and(|why| why.starts_with("p.js:1:") && why.ends_with("no (the token) (the token)")));
-    assert_eq!(script.call("set_up", Vec::new()), Err("p.js: set_up() must not return the token".into()));
+    assert!(
+        script
+            .call("list", Vec::new())
+            .map_err(|error| error.to_string())
+            .is_err_and(|why| why.starts_with("p.js:1:") && why.ends_with("no (the token) (the token)"))
+    );
+    assert_eq!(
+        script.call("set_up", Vec::new()).map_err(|error| error.to_string()),
+        Err("p.js: set_up() must not return the token".into())
+    );
     assert_eq!(script.call("start", Vec::new()), Ok(None));
 }

@@ -110,7 +110,7 @@ fn a_fetch_that_is_killed_at_any_moment_continues_where_it_stopped() {
             }
             None
         };
-        let fetch = async { Some(rig.images.fetch(&wanted, None, |_| {}).await) };
+        let fetch = async { Some(rig.images.fetch(&wanted, None, |_| {}).await.map_err(String::from)) };
         assert_eq!(fetch.or(stop).await, None, "the fetch must hang until it is killed");
         rig.images.fetch(&wanted, None, |_| {}).await.expect("the download is complete");
     });
@@ -130,10 +130,10 @@ fn simultaneous_requests_for_one_image_share_one_download() {
     let wanted = image(format!("{}/app", proxy.address), pushed);
     let other = image(format!("{}/none", proxy.address), digest(b"none"));
     block_on(async {
-        let fetch = || rig.images.fetch(&wanted, None, |_| {});
+        let fetch = async || rig.images.fetch(&wanted, None, |_| {}).await.map_err(String::from);
         let ((one, two), three) = zip(zip(fetch(), fetch()), fetch()).await;
         assert!(one.is_ok() && one == two && two == three, "{one:?} {two:?} {three:?}");
-        let fetch = || rig.images.fetch(&other, None, |_| {});
+        let fetch = async || rig.images.fetch(&other, None, |_| {}).await.map_err(String::from);
         let (one, two) = zip(fetch(), fetch()).await;
         assert!(one.is_err() && one == two, "{one:?} {two:?}");
     });
@@ -180,7 +180,9 @@ fn the_error_of_a_bad_registry_names_the_reason_and_a_remedy() {
     });
     let rig = Rig::new();
     let resolve = |name: &str| block_on(rig.images.resolve(&format!("{}/{name}", proxy.address), None));
-    let fetch = |name: &str, digest| block_on(rig.images.fetch(&image(format!("{}/{name}", proxy.address), digest), None, |_| {}));
+    let fetch = |name: &str, digest| {
+        block_on(rig.images.fetch(&image(format!("{}/{name}", proxy.address), digest), None, |_| {})).map_err(String::from)
+    };
     let table = [
         ("busy:9", "no such tag"),
         ("limited", "rate limit"),

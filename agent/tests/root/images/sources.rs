@@ -25,7 +25,7 @@ fn login(user: &str, password: &str) -> Option<Login> {
 fn pull(rig: &Rig, name: &str, login: Option<Login>) -> Result<Digest, String> {
     block_on(async {
         let digest = rig.images.resolve(name, login.clone()).await?;
-        rig.images.fetch(&image(name.into(), digest), login, |_| {}).await.map(|_| digest)
+        rig.images.fetch(&image(name.into(), digest), login, |_| {}).await.map(|_| digest).map_err(String::from)
     })
 }
 

@@ -15,7 +15,7 @@ fn import(rig: &Rig, archive: &[u8], name: Option<&str>) -> Result<Digest, Strin
     let path = rig.path().join("archive");
     fs::write(&path, archive).expect("the disk works");
     let file = fs::File::open(&path).expect("the file was just written");
-    block_on(rig.images.import(file.into(), name.map(str::to_owned)))
+    block_on(rig.images.import(file.into(), name.map(str::to_owned))).map_err(String::from)
 }
 
 #[test]
@@ -81,8 +81,8 @@ fn a_damaged_layer_is_fetched_again_and_what_no_image_needs_is_deleted() {
     let digests = [0, 1].map(|index: usize| images[index].digest.expect("the image was pushed"));
     let rig = Rig::new();
     let blob = |layer: &Vec<u8>| -> PathBuf { rig.path().join("images/blobs").join(digest(&gzip(layer)).hex()) };
-    let fetch = |index: usize| block_on(rig.images.fetch(&images[index], None, |_| {})).map(drop);
-    let unpack = |index: usize| block_on(rig.images.unpack(digests[index], &rig.runner(), |_| {}));
+    let fetch = |index: usize| block_on(rig.images.fetch(&images[index], None, |_| {})).map(drop).map_err(String::from);
+    let unpack = |index: usize| block_on(rig.images.unpack(digests[index], &rig.runner(), |_| {})).map_err(String::from);
 
     fetch(0).expect("the registry has the image");
     let length = fs::metadata(blob(one)).expect("the image was fetched").len();

@@ -60,7 +60,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     // Decrypt and parse the new backup first, so that an unusable backup never replaces an earlier file.
     let content =
         key.open(&bytes).map_err(|_| failed("the node has sent an incomplete file, or someone else has changed the passphrase"))?;
-    let backup = ClusterBackup::read(&content).map_err(|why| failed(&why))?;
+    let backup = ClusterBackup::read(&content).map_err(|error| failed(&error.to_string()))?;
     replace_file(&path, &bytes, 0o600).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
 
     let nightly = backup.folder().map(|folder| format!("s3://{}/{}", folder.path, disco_model::volumes::backup_options::FILE));
@@ -118,12 +118,12 @@ pub(in crate::commands) async fn read(out: Out, file: &str) -> Result<ClusterBac
     let failed = || Failure::negative(format!("cannot use the backup {file}"));
     let bytes = read_whole(Path::new(file), BACKUP_BYTES_MAX as u64).map_err(|e| failed().caused_by(&e))?;
     let passphrase = passphrase(out, &format!("passphrase of {file}")).await?;
-    open(bytes, passphrase).await.map_err(|why| failed().because(why))
+    open(bytes, passphrase).await.map_err(|error| failed().because(error.to_string()))
 }
 
-async fn open(file: Vec<u8>, passphrase: Vec<u8>) -> Result<ClusterBackup, String> {
-    let content = smol::unblock(move || Key::of(&file, &passphrase)?.open(&file)).await.map_err(|error| error.to_string())?;
-    ClusterBackup::read(&content)
+async fn open(file: Vec<u8>, passphrase: Vec<u8>) -> Result<ClusterBackup, Box<dyn std::error::Error + Send + Sync>> {
+    let content = smol::unblock(move || Key::of(&file, &passphrase)?.open(&file)).await?;
+    Ok(ClusterBackup::read(&content)?)
 }
 
 /// Describes the backup, for example: ``cluster `lab` with 2 services, 1 secret and 1 volume``

@@ -7,7 +7,7 @@ use super::exec::send_all;
 use crate::{
     commands::session::ClusterSession,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, ProgramError},
         meter::Meter,
     },
 };
@@ -75,10 +75,10 @@ async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Pl
     let cannot = format!("cannot copy `{from}` to `{to}`");
     let start = |task: String, command: Vec<String>| Input::Start(v1::ExecStart { task, command, ..Default::default() });
     let (meter, label) = (Meter::default(), format!("copying {from}"));
-    let failed = |why: String| Failure::negative(cannot.as_str()).because(why);
+    let failed = |error: ProgramError| Failure::negative(cannot.as_str()).because(error);
     match places {
         (Place::Here(file), Place::Beside { task, path }) => {
-            let (folder, name) = parts(&file).map_err(failed)?;
+            let (folder, name) = parts(&file).map_err(|why| failed(why.into()))?;
             let packed = pack(&folder, &name);
             let local = spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
             let start = start(session.service_name(&task).await?, unpack(&path, &name));
@@ -93,10 +93,10 @@ async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Pl
                 received
             };
             let (sent, received) = zip(smol::unblock(move || send(local, &to)), received).await;
-            received.and(sent).map_err(failed)?;
+            received.map_err(ProgramError::Other).and(sent).map_err(failed)?;
         }
         (Place::Beside { task, path }, Place::Here(file)) => {
-            let (folder, name) = parts(&path).map_err(failed)?;
+            let (folder, name) = parts(&path).map_err(|why| failed(why.into()))?;
             let unpacked = unpack(&file, &name);
             let mut local = spawn(&unpacked[0], &unpacked[1..], Stdio::piped(), Stdio::null()).map_err(failed)?;
             // The request stays open until `_input` is dropped.
@@ -106,7 +106,7 @@ async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Pl
             let outputs = outputs.map_err(|error| error.failure(cannot.as_str()))?;
             let archive = local.stdin.take().map(|input| Unblock::with_capacity(WAITING_BYTES, input));
             let received = meter.during(&label, receive(outputs, archive)).await;
-            received.and(end(&mut local)).map_err(failed)?;
+            received.map_err(ProgramError::Other).and(end(&mut local)).map_err(failed)?;
         }
         (Place::Here(_), Place::Here(_)) => {
             return Err(Failure::error("neither side is a task").hint("write one of them as web.3:/srv/file"));
@@ -136,14 +136,19 @@ fn unpack(at: &Path, name: &str) -> Vec<String> {
     ["/bin/sh", "-c", UNPACK, "sh", &at.to_string_lossy(), name].map(str::to_owned).into()
 }
 
-fn spawn(program: &str, arguments: &[String], input: Stdio, output: Stdio) -> Result<Child, String> {
-    Command::new(program).args(arguments).stdin(input).stdout(output).spawn().map_err(|error| format!("cannot run {program}: {error}"))
+fn spawn(program: &str, arguments: &[String], input: Stdio, output: Stdio) -> Result<Child, ProgramError> {
+    Command::new(program)
+        .args(arguments)
+        .stdin(input)
+        .stdout(output)
+        .spawn()
+        .map_err(|source| ProgramError::Start { program: program.into(), source })
 }
 
 /// Sends the output of the local program.
-fn send(mut local: Child, to: &Sender<Input>) -> Result<(), String> {
-    let output = local.stdout.take().ok_or("it has no output")?;
-    let sent = send_all(output, to).map_err(|error| format!("cannot read the archive: {error}"));
+fn send(mut local: Child, to: &Sender<Input>) -> Result<(), ProgramError> {
+    let output = local.stdout.take().ok_or_else(|| "it has no output".to_owned())?;
+    let sent = send_all(output, to).map_err(ProgramError::Archive);
     if sent.is_err() {
         // This ends the request, and so the program that waits for the rest.
         to.close();
@@ -151,11 +156,11 @@ fn send(mut local: Child, to: &Sender<Input>) -> Result<(), String> {
     sent.and(end(&mut local))
 }
 
-fn end(local: &mut Child) -> Result<(), String> {
+fn end(local: &mut Child) -> Result<(), ProgramError> {
     match local.wait() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("the program on this machine ended with {status}")),
-        Err(error) => Err(error.to_string()),
+        Ok(status) => Err(format!("the program on this machine ended with {status}").into()),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -7,7 +7,7 @@ use crate::{
     commands::session::ClusterSession,
     render::volumes,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, ProgramError},
         meter::Meter,
         text::size,
     },
@@ -79,7 +79,7 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
                     Some(packing) => packing.await.err(),
                     None => None,
                 };
-                return Err(Failure::negative(what).because(own.unwrap_or(why)).hint(hint));
+                return Err(Failure::negative(what).because(own.map_or(why, String::from)).hint(hint));
             }
         }
     };
@@ -101,9 +101,9 @@ struct Packer {
 }
 
 impl Packer {
-    fn of_folder(folder: &Path) -> Result<Packer, String> {
+    fn of_folder(folder: &Path) -> Result<Packer, ProgramError> {
         if !folder.is_dir() {
-            return Err(format!("{} is not a folder on this machine", folder.display()));
+            return Err(format!("{} is not a folder on this machine", folder.display()).into());
         }
         let mut tar = Command::new("tar");
         // The attributes of a Mac's files mean nothing to Linux, and its tar would add a `._` file for each.
@@ -114,7 +114,7 @@ impl Packer {
 
     /// `docker cp` can read the volumes of a container that has never run. So this function creates a container from an empty image, with
     /// the volume mounted, but does not start it.
-    fn of_docker(volume: &str) -> Result<Packer, String> {
+    fn of_docker(volume: &str) -> Result<Packer, ProgramError> {
         // Check first that the volume exists: `docker create` would create a missing one.
         docker(&["volume", "inspect", volume], b"")?;
         let mut objects = DockerObjects { image: docker(&["import", "-"], &NO_FILES)?, container: None };
@@ -125,19 +125,20 @@ impl Packer {
         Packer::start(copy, Some(objects))
     }
 
-    fn start(mut command: Command, docker: Option<DockerObjects>) -> Result<Packer, String> {
+    fn start(mut command: Command, docker: Option<DockerObjects>) -> Result<Packer, ProgramError> {
         let program = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-        let program = program.map_err(|error| format!("cannot run `{}`: {error}", command.get_program().display()))?;
+        let program =
+            program.map_err(|source| ProgramError::Start { program: format!("`{}`", command.get_program().display()), source })?;
         Ok(Packer { program, _docker: docker })
     }
 
     /// Sends the archive. Only if the packing program succeeds does this function tell the node that the archive is complete. This prevents
     /// the node from keeping incomplete data.
-    fn send(mut self, pieces: &Sender<Input>, done: &AtomicU64) -> Result<(), String> {
-        let mut output = self.program.stdout.take().ok_or("it has no output")?;
+    fn send(mut self, pieces: &Sender<Input>, done: &AtomicU64) -> Result<(), ProgramError> {
+        let mut output = self.program.stdout.take().ok_or_else(|| "it has no output".to_owned())?;
         loop {
             let mut piece = Vec::with_capacity(PIECE);
-            let read = (&mut output).take(PIECE as u64).read_to_end(&mut piece).map_err(|error| error.to_string())?;
+            let read = (&mut output).take(PIECE as u64).read_to_end(&mut piece)?;
             if read == 0 {
                 break;
             }
@@ -149,8 +150,8 @@ impl Packer {
         }
         match self.program.wait() {
             Ok(status) if status.success() => drop(pieces.send_blocking(Input::End(v1::Done {}))),
-            Ok(status) => return Err(format!("the program that packs the data ended with {status}")),
-            Err(error) => return Err(error.to_string()),
+            Ok(status) => return Err(format!("the program that packs the data ended with {status}").into()),
+            Err(error) => return Err(error.into()),
         }
         Ok(())
     }
@@ -179,16 +180,16 @@ impl Drop for DockerObjects {
 }
 
 /// Runs Docker and returns the last line of its output.
-fn docker(arguments: &[&str], input: &[u8]) -> Result<String, String> {
+fn docker(arguments: &[&str], input: &[u8]) -> Result<String, ProgramError> {
     let command = Command::new("docker").args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut program = command.map_err(|error| format!("cannot run `docker`: {error}"))?;
+    let mut program = command.map_err(|source| ProgramError::Start { program: "`docker`".into(), source })?;
     if let Some(mut stdin) = program.stdin.take() {
         // A failed write means that Docker has exited. Its error output is reported below.
         let _ = stdin.write_all(input);
     }
-    let output = program.wait_with_output().map_err(|error| error.to_string())?;
+    let output = program.wait_with_output()?;
     if !output.status.success() {
-        return Err(format!("`docker {}`: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim()));
+        return Err(format!("`docker {}`: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim()).into());
     }
     Ok(String::from_utf8_lossy(&output.stdout).lines().last().unwrap_or_default().trim().to_owned())
 }

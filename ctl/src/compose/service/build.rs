@@ -39,7 +39,7 @@ pub fn read(service: &mut Service, node: &Node) -> Result<(), String> {
         _ => build["context"] = json!(place_of(service, &node.string()?, &node.place)?),
     }
     let build = if build.len() == 1 { build["context"].take() } else { build.into() };
-    Build::read(&build).map_err(|why| node.place.error(why))?;
+    Build::read(&build).map_err(|error| node.place.error(error.to_string()))?;
     service.set("build", build);
     Ok(())
 }

@@ -9,7 +9,10 @@ use crate::{
     terminal::{message::Failure, text::plain},
 };
 use disco_model::{base::ids::ClusterId, machines::instance::InstanceSeen, network::open_port::OpenPort};
-use disco_provider::{Provider as _, script::ScriptProvider};
+use disco_provider::{
+    Provider as _,
+    script::{FunctionError, ScriptProvider},
+};
 use disco_script::{ProviderModule, ProviderScript, read_file, resolve};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -138,22 +141,22 @@ impl Cloud {
         self.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))
     }
 
-    fn call_plainly(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, String> {
+    fn call_plainly(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, FunctionError> {
         match &self.unset {
-            Some(name) => Err(format!("the variable {name} is not set; set it to the cloud's token")),
-            None => self.script.call(function, args),
+            Some(name) => Err(format!("the variable {name} is not set; set it to the cloud's token").into()),
+            None => Ok(self.script.call(function, args)?),
         }
     }
 
     /// Calls a function of the script. `None`: the script lacks it, or it returns nothing. `what` is the purpose, after "cannot".
     pub fn call<T: DeserializeOwned>(&self, function: &str, args: Vec<Value>, what: &str) -> Result<Option<T>, Failure> {
         let cannot = |why: String| Failure::error(format!("cannot {what}")).because(plain(&why));
-        let value = self.call_plainly(function, args).map_err(cannot)?.unwrap_or_default();
+        let value = self.call_plainly(function, args).map_err(|error| cannot(error.to_string()))?.unwrap_or_default();
         serde_json::from_value(value).map_err(|why| cannot(format!("the result of {function}() in {} is wrong: {why}", self.module.file)))
     }
 
     pub fn has(&self, function: &str) -> Result<bool, Failure> {
-        self.script.has(function).map_err(|why| Failure::error("cannot load the provider's script").because(plain(&why)))
+        self.script.has(function).map_err(|error| Failure::error("cannot load the provider's script").because(plain(&error.to_string())))
     }
 
     /// Checks that the script has the functions that every provider needs, and that there is a token.

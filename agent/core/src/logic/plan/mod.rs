@@ -26,7 +26,7 @@ pub(crate) use network::{certificates::order_failed, public_address::provider_vi
 pub use observations::{CallKey, Found, Known, Observed};
 pub use projects::{
     changes::changes,
-    first_project::check_first_project,
+    first_project::{DeclarationError, check_first_project},
     users::{note as users_note, user_changes},
 };
 pub(crate) use projects::{

@@ -513,7 +513,7 @@ fn may_write(principal: &Principal, op: &Op, seat: &OwnSeat, state: &State) -> R
             return denied("these modules of a deploy certificate are not in force, so they may change nothing");
         }
         if op.topic() == Topic::Size && project.is_first() {
-            rights.need(Permission::Cluster, || SCALES.into()).map_err(|why| ("denied", why))?;
+            rights.need(Permission::Cluster, || SCALES.into()).map_err(|error| ("denied", error.into()))?;
         }
     }
     match op.topic() {

@@ -19,7 +19,7 @@ pub(crate) use cluster::command_pieces::into_pieces;
 pub use cluster::{
     clients::Clients,
     leader_history::Lineage,
-    restore::{ClusterBackup, Origin},
+    restore::{ClusterBackup, ClusterBackupError, Origin},
     time::SetBack,
 };
 pub use disco_model::base::units::rough;

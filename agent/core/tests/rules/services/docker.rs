@@ -51,5 +51,5 @@ fn a_link_waits_for_all_dockers_and_never_guesses_between_two_containers() {
 fn a_container_needs_kind_8_and_a_permission() {
     assert_eq!(in_docker(None).kind(), 8);
     let refusal = Rights::default().check_service("db", &in_docker(None), None).expect_err("containers belong to no project");
-    assert!(refusal.contains("leads to Docker's container pg"), "{refusal}");
+    assert!(refusal.to_string().contains("leads to Docker's container pg"), "{refusal}");
 }

@@ -9,10 +9,10 @@ use super::{
 };
 use crate::{
     container::{
-        error::cannot,
         netlink::namespace::network_of,
         plan::{Network, Plan},
     },
+    error::{RunnerError, cannot},
     record::{Switched, TaskFile, Tasks, all_in},
     setup::{context::Stage, ports::Reserved},
 };
@@ -40,7 +40,7 @@ pub(in crate::container) fn plug_in(
     order: &TaskOrder,
     plug: Plug,
     host: IpAddr,
-) -> Result<Switched, String> {
+) -> Result<Switched, RunnerError> {
     let (mut switch, address) = (switch.lock(), plug.address);
     let hint = switch
         .plug_in(order.number, also_for_containers(plug, &order.spec, host), &options_of(order), host)
@@ -68,7 +68,7 @@ pub(crate) fn adopt(switch: &mut Switch, task: &TaskFile) -> io::Result<()> {
 }
 
 /// Plans for the network of the task `owner`. Returns that network, and its place in the switch.
-pub(in crate::container) fn join(plan: &mut Plan, tasks: &Tasks, owner: TaskNumber) -> Result<(File, Option<Switched>), String> {
+pub(in crate::container) fn join(plan: &mut Plan, tasks: &Tasks, owner: TaskNumber) -> Result<(File, Option<Switched>), RunnerError> {
     const MISSING: &str = "the task whose network it shares does not run";
     if plan.root.is_rootless {
         return Err("sharing the network of another service needs root on this node".into());
@@ -77,7 +77,7 @@ pub(in crate::container) fn join(plan: &mut Plan, tasks: &Tasks, owner: TaskNumb
     // Check after opening, so that the id cannot be that of another process.
     let network = network_of(owner.pid).ok().filter(|_| owner.process().alive().unwrap_or(false)).ok_or(MISSING)?;
     if owner.network.is_some() || !owner.has_own_network() {
-        return Err(format!("{} has no address in the cluster's network: restart its service", owner.id()));
+        return Err(format!("{} has no address in the cluster's network: restart its service", owner.id()).into());
     }
     plan.root.network = owner.switched.as_ref().map_or(Network::Off, |switched| Network::Member(switched.address));
     let domain = plan.root.surroundings.network.take().and_then(|own| own.domain);
@@ -86,7 +86,7 @@ pub(in crate::container) fn join(plan: &mut Plan, tasks: &Tasks, owner: TaskNumb
 }
 
 /// Makes the machine forward the packets of a container without an address.
-pub(in crate::container) fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), String> {
+pub(in crate::container) fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), RunnerError> {
     let Some(link) = link else { return Ok(()) };
     let name = cleanup::table_of(task);
     tables::make(&name, link, &doors(task), None, &[]).map_err(cannot("connect its network (nftables)"))?;

@@ -6,12 +6,12 @@
 //! Several runners can work on one machine. The number in the interface's name also forms the last two bytes of the address. The kernel
 //! refuses a second interface with the same name, so no two namespaces get the same address.
 
-use crate::container::{
-    error::cannot,
-    netlink::{
+use crate::{
+    container::netlink::{
         routes::{LOOPBACK, NEW_RULE, address, index_of, pair, refuse, route, route_in, up},
         socket::{Attributes, Message, NEW, ask},
     },
+    error::{RunnerError, cannot},
 };
 use disco_os::syscall::interface_addresses;
 use std::{
@@ -70,7 +70,7 @@ impl Link {
     }
 
     /// Connects a container without an address. Uses the interface number `wanted` if it is free. `host`: the node's address.
-    pub(in crate::container) fn connect_container(network: &File, wanted: u16, host: IpAddr) -> Result<Link, String> {
+    pub(in crate::container) fn connect_container(network: &File, wanted: u16, host: IpAddr) -> Result<Link, RunnerError> {
         Link::connect(network, range(), (0..TRIES).map(|more| wanted.wrapping_add(more)), host)
     }
 
@@ -80,7 +80,7 @@ impl Link {
         range: [u8; 2],
         numbers: impl Iterator<Item = u16>,
         host: IpAddr,
-    ) -> Result<Link, String> {
+    ) -> Result<Link, RunnerError> {
         for number in numbers.filter(|number| ![0, u16::MAX].contains(number)) {
             match ask(None, &[pair(&name_of(number), hardware_address(number), network, None)]) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,

@@ -3,10 +3,12 @@
 //! The container has only the interface `lo`. When the container connects to an outside address, an nftables rule redirects the connection
 //! to the relay.
 
-use crate::container::{
-    error::cannot,
-    netlink::{expressions as nft, expressions::Rule},
-    network::veth,
+use crate::{
+    container::{
+        netlink::{expressions as nft, expressions::Rule},
+        network::veth,
+    },
+    error::{RunnerError, cannot},
 };
 use disco_model::network::table::NAME_SERVER;
 use std::{
@@ -25,7 +27,7 @@ pub(crate) const GATEWAY: Ipv4Addr = veth::GATEWAY;
 const LOOPBACK: ([u8; 4], [u8; 4]) = ([255, 192, 0, 0], [127, 0, 0, 0]);
 
 /// Returns the sockets to which the container's connections and its DNS requests go.
-pub(super) fn set_up(own: Ipv4Addr) -> Result<(TcpListener, UdpSocket), String> {
+pub(super) fn set_up(own: Ipv4Addr) -> Result<(TcpListener, UdpSocket), RunnerError> {
     veth::configure_alone(own).map_err(cannot("set up its network"))?;
     // As with Docker, an ordinary user may listen on port 80 here.
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0").map_err(cannot("allow port 80 in its network"))?;

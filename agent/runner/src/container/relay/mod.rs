@@ -24,11 +24,13 @@ use self::{connections::Way, target::Target};
 use super::{
     channel,
     channel::{Errand, Member, RelayOrder, RelayPort},
-    error::cannot,
     helper,
     network::tables::Door,
 };
-use crate::setup::context::Stage;
+use crate::{
+    error::{RunnerError, cannot},
+    setup::context::Stage,
+};
 use disco_model::services::task::TaskOrder;
 use disco_os::{
     syscall,
@@ -40,7 +42,7 @@ use smol::Async;
 use std::{
     convert::Infallible,
     fs::File,
-    io::{self, ErrorKind},
+    io::ErrorKind,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, UdpSocket},
     os::{fd::AsFd, unix::net::UnixStream},
     process::exit,
@@ -52,7 +54,7 @@ use std::{
 const FILES_MAX: u64 = 4096;
 
 /// Connects the network of the process `first`, which must be in a user namespace of this user. When this returns, the ports are open.
-pub(super) fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door], task: &TaskOrder) -> Result<(), String> {
+pub(super) fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door], task: &TaskOrder) -> Result<(), RunnerError> {
     let port = |door: &Door| RelayPort {
         at: SocketAddr::new(door.address, door.port).to_string(),
         udp: door.udp,
@@ -74,7 +76,7 @@ pub(super) fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door], t
     let (program, control) = helper::beside()?;
     let child = stage.fork_beside(&program, None)?;
     let pid = child.pid;
-    child.release().map_err(|failure| format!("cannot start the relay for its network: {}", failure.source))?;
+    child.release().map_err(|failure| cannot("start the relay for its network")(failure.source))?;
     drop(program);
     let sent = channel::send(&control, &Errand::Relay(order)).map_err(cannot("tell the relay what to connect"));
     // The relay continues in the background, and is no longer a child of this process.
@@ -86,7 +88,7 @@ pub(super) fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door], t
 ///
 /// # Errors
 /// The network cannot be connected. The error is a message for the user.
-pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible, String> {
+pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible, RunnerError> {
     if let Fork::Parent { .. } = syscall::fork().map_err(cannot("start the relay"))? {
         exit(0);
     }
@@ -133,7 +135,7 @@ pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible
 }
 
 /// Opens a port of the node.
-fn open(port: &RelayPort, own: IpAddr, host: IpAddr) -> Result<Way, String> {
+fn open(port: &RelayPort, own: IpAddr, host: IpAddr) -> Result<Way, RunnerError> {
     let at: SocketAddr = port.at.parse().map_err(|_| format!("`{}` is not an address with a port", port.at))?;
     let target = Target::Inside { port: SocketAddr::new(own, port.inside), callers: port.callers, host };
     let opened = match port.udp {
@@ -141,8 +143,8 @@ fn open(port: &RelayPort, own: IpAddr, host: IpAddr) -> Result<Way, String> {
         false => TcpListener::bind(at).map(|socket| Way::Connections(socket, target)),
     };
     opened.map_err(|error| match error.kind() {
-        ErrorKind::PermissionDenied => only_root(at.port()),
-        _ => format!("cannot open port {} on this node: {error}", at.port()),
+        ErrorKind::PermissionDenied => only_root(at.port()).into(),
+        _ => cannot(format!("open port {} on this node", at.port()))(error),
     })
 }
 
@@ -154,14 +156,13 @@ pub(crate) fn only_root(port: u16) -> String {
     )
 }
 
-fn enter(container: impl AsFd, namespace: ThreadNameSpaceType) -> Result<(), String> {
-    move_into_thread_name_spaces(container.as_fd(), namespace)
-        .map_err(|error| cannot("enter the container's network")(io::Error::from(error)))
+fn enter(container: impl AsFd, namespace: ThreadNameSpaceType) -> Result<(), RunnerError> {
+    move_into_thread_name_spaces(container.as_fd(), namespace).map_err(cannot("enter the container's network"))
 }
 
 /// Drops the capabilities that this thread has in the container's user namespace.
-fn give_up_rights() -> Result<(), String> {
+fn give_up_rights() -> Result<(), RunnerError> {
     let none = CapabilitySet::empty();
     let rights = CapabilitySets { effective: none, permitted: none, inheritable: none };
-    set_capabilities(None, rights).map_err(|error| cannot("give up its rights")(io::Error::from(error)))
+    set_capabilities(None, rights).map_err(cannot("give up its rights"))
 }

@@ -1,6 +1,6 @@
 //! Hides files from a container by mounting an empty file system or /dev/null over them.
 
-use crate::container::error::cannot;
+use crate::error::{RunnerError, cannot};
 use rustix::mount::{MountFlags, mount, mount_bind};
 use std::fs;
 
@@ -8,7 +8,7 @@ use std::fs;
 pub(super) const PLAIN: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
 /// Hides a folder or file, if it exists. The container needs CAP_SYS_ADMIN to see it again.
-pub(super) fn hide(path: &str) -> Result<(), String> {
+pub(super) fn hide(path: &str) -> Result<(), RunnerError> {
     let hidden = match fs::symlink_metadata(path) {
         Ok(about) if about.is_dir() => mount("tmpfs", path, "tmpfs", PLAIN | MountFlags::RDONLY, Some(c"size=0")),
         Ok(_) => mount_bind("/dev/null", path),

@@ -1,7 +1,10 @@
 //! Files that a declaration gives to a container (`files`). They may be secrets, so they are kept in memory, never on the node's disk.
 
 use super::{cover::PLAIN, mounts::make_place};
-use crate::container::{error::cannot, plan::GivenFile, users::Who};
+use crate::{
+    container::{plan::GivenFile, users::Who},
+    error::{RunnerError, cannot},
+};
 use disco_model::services::container_options::FileRights;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
 use std::{
@@ -14,7 +17,7 @@ use std::{
 const FOLDER: &str = "/dev/.disco-files";
 
 /// Attaches the files. No user in the container can change them, as with Docker's secrets. Call it after `pivot_root`.
-pub(in crate::container) fn attach(files: &[GivenFile], who: Option<&Who>) -> Result<(), String> {
+pub(in crate::container) fn attach(files: &[GivenFile], who: Option<&Who>) -> Result<(), RunnerError> {
     if files.is_empty() {
         return Ok(());
     }

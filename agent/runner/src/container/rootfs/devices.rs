@@ -4,7 +4,10 @@
 //! use only the devices that this module attaches, even if it creates device files of its own.
 
 use super::mounts::make_place;
-use crate::container::{error::cannot, plan::Root};
+use crate::{
+    container::plan::Root,
+    error::{RunnerError, cannot},
+};
 use rustix::{
     fs::CWD,
     mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount_remount, move_mount, open_tree},
@@ -39,16 +42,16 @@ pub(in crate::container) struct Device {
 }
 
 /// Opens the devices of the node.
-pub(in crate::container) fn open(root: &Root) -> Result<Vec<Device>, String> {
+pub(in crate::container) fn open(root: &Root) -> Result<Vec<Device>, RunnerError> {
     let inside = |device: &String| root.surroundings.device_paths.as_ref().and_then(|paths| paths.get(device)).unwrap_or(device).clone();
     let of_node = (root.privileged || root.devices.iter().any(|device| device == "/dev")).then(all).into_iter().flatten();
     let mut paths: BTreeMap<String, String> =
         USUAL.map(str::to_owned).into_iter().chain(of_node).map(|path| (path.clone(), path)).collect();
     paths.extend(root.devices.iter().filter(|device| *device != "/dev").map(|device| (inside(device), device.clone())));
-    paths.into_iter().map(|one| open_one(one).map_err(|error| format!("cannot attach a device of the node: {error}"))).collect()
+    paths.into_iter().map(|one| open_one(one).map_err(|error| error.during("attach a device of the node"))).collect()
 }
 
-fn open_one((path, on_node): (String, String)) -> Result<Device, String> {
+fn open_one((path, on_node): (String, String)) -> Result<Device, RunnerError> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     let tree = open_tree(CWD, &*on_node, flags).map_err(cannot(format!("open {on_node}")))?;
     Ok(Device { tree, is_folder: Path::new(&on_node).is_dir(), path })
@@ -66,7 +69,7 @@ fn all() -> impl Iterator<Item = String> {
 
 /// Puts the devices into the container's /dev. Unless the container is privileged, the mounts are read-only: a program can read and write
 /// the devices, but cannot change the permissions of the node's device files.
-pub(in crate::container) fn attach(devices: Vec<Device>, privileged: bool) -> Result<(), String> {
+pub(in crate::container) fn attach(devices: Vec<Device>, privileged: bool) -> Result<(), RunnerError> {
     for Device { tree, path, is_folder } in devices {
         make_place(Path::new(&path), is_folder)?;
         move_mount(&tree, "", CWD, &*path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(cannot(format!("attach {path}")))?;

@@ -1,9 +1,11 @@
 //! /etc/hosts, /etc/hostname and /etc/resolv.conf of a container.
 
-use crate::container::{
-    error::cannot,
-    plan::{Network, Root},
-    relay,
+use crate::{
+    container::{
+        plan::{Network, Root},
+        relay,
+    },
+    error::{RunnerError, cannot},
 };
 use disco_model::network::{network_options::NetworkOptions, table::NAME_SERVER};
 use std::{
@@ -60,7 +62,7 @@ impl Texts {
     }
 
     /// Writes the files and sets the host name. The new files replace those of the image, which are often broken links.
-    pub(in crate::container) fn write(&self) -> Result<(), String> {
+    pub(in crate::container) fn write(&self) -> Result<(), RunnerError> {
         fs::create_dir_all("/etc").map_err(cannot("make /etc"))?;
         let name = format!("{}\n", self.host_name);
         for (path, text) in [("/etc/hosts", &self.hosts), ("/etc/hostname", &name), ("/etc/resolv.conf", &self.resolv)] {

@@ -2,7 +2,8 @@
 
 use super::{mounts::COPIES, root::UPPER};
 use crate::{
-    container::{error::cannot, planned_mounts::Earlier},
+    container::planned_mounts::Earlier,
+    error::{RunnerError, cannot},
     record::Tasks,
 };
 use disco_model::services::{
@@ -12,7 +13,7 @@ use disco_model::services::{
 use std::{fs, io::ErrorKind};
 
 /// After a restart of the service: moves the own files of the predecessor into the task's folder, unless the task has some already.
-pub(crate) fn take_files(tasks: &Tasks, order: &TaskOrder) -> Result<(), String> {
+pub(crate) fn take_files(tasks: &Tasks, order: &TaskOrder) -> Result<(), RunnerError> {
     let folder = tasks.folder(order.number);
     for name in [COPIES, UPPER] {
         for (before, _) in order.follows.iter().filter(|(_, what)| *what == HandOver::All) {
@@ -32,7 +33,7 @@ pub(crate) fn take_files(tasks: &Tasks, order: &TaskOrder) -> Result<(), String>
 
 /// After an update that has added volumes: the container whose files belong in them. `None` if there is none, or if its files are gone
 /// because a runner of an earlier release has ended it.
-pub(in crate::container) fn earlier(tasks: &Tasks, order: &TaskOrder) -> Result<Option<Earlier>, String> {
+pub(in crate::container) fn earlier(tasks: &Tasks, order: &TaskOrder) -> Result<Option<Earlier>, RunnerError> {
     let Some((number, _)) = order.follows.iter().find(|(_, what)| *what == HandOver::Volumes) else { return Ok(None) };
     let (folder, task) = (tasks.folder(*number), tasks.read(*number).map_err(cannot("read the record of its predecessor"))?);
     let Some((image, before)) = task.and_then(|task| task.image.zip(task.order.spec.container)) else { return Ok(None) };

@@ -6,7 +6,6 @@ use super::{
 };
 use crate::{
     container::{
-        error::cannot,
         plan::{Places, Root},
         planned_mounts::{Attached, Content, Source},
         users::Who,
@@ -18,6 +17,7 @@ use crate::{
             nfs,
         },
     },
+    error::{RunnerError, cannot},
     layers,
     record::HELD,
 };
@@ -104,7 +104,7 @@ pub(crate) fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<Path
 }
 
 /// Opens the sources of all mounts. Call it before `pivot_root`. `before`: the files of `Root::before`.
-pub(in crate::container) fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -> Result<Opened<'a>, String> {
+pub(in crate::container) fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -> Result<Opened<'a>, RunnerError> {
     let Root { mounts, places, .. } = root;
     // Opening a new volume locks it. The map sorts the volumes, so that all containers take these locks in the same order.
     let firsts: BTreeMap<&Source, &Attached> = mounts.iter().rev().map(|mount| (&mount.source, mount)).collect();
@@ -127,7 +127,7 @@ pub(in crate::container) fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -
             Source::Node(path)
                 if is_socket(path) && has_docker_api && (root.surroundings.docker_api.is_some() || !Path::new(path).exists()) => {}
             Source::Node(path) if has(BindOption::NoCreate) && !Path::new(path).exists() => {
-                return Err(format!("this node has no {path}, and it must not be made: mount its disk, or make the folder"));
+                return Err(format!("this node has no {path}, and it must not be made: mount its disk, or make the folder").into());
             }
             Source::Node(path) => {
                 (open.tree, open.hidden) = of_node(Path::new(path), &places.own).map(|(tree, hidden)| (Some(tree), hidden))?;
@@ -143,7 +143,7 @@ pub(in crate::container) fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -
     // With Docker's own socket, the daemon has made none.
     let is_needed =
         |mount: &&Attached| !matches!(mount.source, Source::KeySocket(_)) || sockets.is_some() || root.surroundings.keys.is_some();
-    let mounts = mounts.iter().filter(is_needed).map(open).collect::<Result<Vec<_>, String>>()?;
+    let mounts = mounts.iter().filter(is_needed).map(open).collect::<Result<Vec<_>, RunnerError>>()?;
     let (copies, held) = (format!("{}/{COPIES}", places.task), format!("{}/{HELD}", places.task));
     let copies = mounts.iter().any(|open| matches!(open.mount.source, Source::Layer(_))).then(|| {
         tree(&fs::create_dir_all(&copies).and_then(|()| File::open(&copies)).map_err(cannot("make a folder for its files"))?.into())
@@ -158,7 +158,7 @@ fn open_volume(
     mount: &Attached,
     (project, name): (&str, &str),
     before: Option<&OwnedFd>,
-) -> Result<(OwnedFd, Volume), String> {
+) -> Result<(OwnedFd, Volume), RunnerError> {
     let places = &root.places;
     let (folder, unfilled) = folders::open(&places.volumes, project, name)?;
     let first = || match &mount.content {
@@ -176,13 +176,13 @@ fn open_volume(
             }
         }
     };
-    let unfilled = unfilled.map(|volume| Ok::<_, String>((volume, first()?, PathBuf::from(&mount.path)))).transpose()?;
+    let unfilled = unfilled.map(|volume| Ok::<_, RunnerError>((volume, first()?, PathBuf::from(&mount.path)))).transpose()?;
     let notes = matches!(mount.content, Content::Part { .. }).then(|| tree(&folders::open_notes(&places.volumes, project, name)?));
     let mut merges = Vec::new();
     for (source, below) in &mount.merges {
         if let Source::Volume { project, name } = source {
             let (files, None) = folders::open(&places.volumes, project, name)? else {
-                return Err(format!("the volume `{name}` must be copied into another one, but its files are not on this node"));
+                return Err(format!("the volume `{name}` must be copied into another one, but its files are not on this node").into());
             };
             let notes = tree(&folders::open_notes(&places.volumes, project, name)?)?;
             merges.push(OpenMerge { name: name.clone(), files: tree(&files)?, notes, below: below.clone() });
@@ -192,7 +192,7 @@ fn open_volume(
     Ok((folder, volume))
 }
 
-fn open_part<'a>(root: &Root, mount: &'a Attached) -> Result<Option<OpenPart<'a>>, String> {
+fn open_part<'a>(root: &Root, mount: &'a Attached) -> Result<Option<OpenPart<'a>>, RunnerError> {
     let Content::Part { part, written, layer, service } = &mount.content else { return Ok(None) };
     let files = |layer: &str| {
         let files = tree(&content_of(&root.places, layer)?)?;
@@ -205,7 +205,7 @@ fn open_part<'a>(root: &Root, mount: &'a Attached) -> Result<Option<OpenPart<'a>
         part,
         written,
         service,
-        layer: layer.as_deref().map(|layer| Ok::<_, String>((layer, files(layer)?))).transpose()?,
+        layer: layer.as_deref().map(|layer| Ok::<_, RunnerError>((layer, files(layer)?))).transpose()?,
         first: first.and_then(|layer| files(&layer).ok()),
         own_copy: own_copy.map(|file| tree(&file.into())).transpose()?,
     }))
@@ -217,10 +217,10 @@ fn copy_name(path: &str) -> String {
 }
 
 /// Opens the file or folder that a layer holds. The layer was packed from local files next to cluster.js.
-fn content_of(places: &Places, layer: &str) -> Result<OwnedFd, String> {
+fn content_of(places: &Places, layer: &str) -> Result<OwnedFd, RunnerError> {
     let path = format!("{}/{}/{layer}/{CONTENT}", places.runner, layers::FOLDER);
     let opened = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
-    opened.map_err(|_| format!("layer {layer} with its files is not on this node: start the task again"))
+    opened.map_err(|_| format!("layer {layer} with its files is not on this node: start the task again").into())
 }
 
 /// The daemon owns this folder, so a link there must not lead root elsewhere.
@@ -230,12 +230,14 @@ fn key_socket_of(places: &Places, task: u64) -> io::Result<OwnedFd> {
 }
 
 /// Returns a mount of the folder, and the paths in it that must be hidden.
-fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), String> {
+fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), RunnerError> {
     let shown = path.display();
     if !path.exists() {
         // A folder in its place would keep Docker from starting.
         if path.to_str().is_some_and(is_socket) {
-            return Err(format!("this node has no {shown}: start Docker, or set `docker` in the disco.toml of the nodes that have it"));
+            return Err(
+                format!("this node has no {shown}: start Docker, or set `docker` in the disco.toml of the nodes that have it").into()
+            );
         }
         // The missing folder will be created. First check that it would not be inside one of Disco's own folders.
         let above = path.ancestors().find(|above| above.exists()).and_then(|above| above.canonicalize().ok());
@@ -251,22 +253,22 @@ fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), Strin
     Ok((tree(&source)?, hidden))
 }
 
-fn refuse_own(real: &Path, own: &[String], path: &Path) -> Result<(), String> {
+fn refuse_own(real: &Path, own: &[String], path: &Path) -> Result<(), RunnerError> {
     match own.iter().find(|own| real.starts_with(own)) {
-        Some(own) => Err(format!("{} is in {own}, which holds the keys of this node: no container can get it", path.display())),
+        Some(own) => Err(format!("{} is in {own}, which holds the keys of this node: no container can get it", path.display()).into()),
         None => Ok(()),
     }
 }
 
 /// Copies the mount of a folder or file, with the mounts below it.
-fn tree(source: &OwnedFd) -> Result<OwnedFd, String> {
+fn tree(source: &OwnedFd) -> Result<OwnedFd, RunnerError> {
     let copy = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     open_tree(source, "", copy | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE).map_err(cannot("copy a mount of this node"))
 }
 
 /// Fills new volumes, delivers files from beside cluster.js, and lets the container's user `who` use them. Call it after `pivot_root`,
 /// and before any mount is attached.
-pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> Result<(), String> {
+pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> Result<(), RunnerError> {
     let mut held = Vec::new();
     for (source, volume) in std::mem::take(&mut opened.volumes) {
         let mut parts: Vec<_> = opened.mounts.iter_mut().filter(|open| open.mount.source == *source && open.part.is_some()).collect();
@@ -340,7 +342,7 @@ fn may_all(who: &Who, rights: u32, path: &Path) -> io::Result<bool> {
 }
 
 /// Attaches an open mount. Call it after `pivot_root`.
-pub(in crate::container) fn attach(open: Open<'_>) -> Result<(), String> {
+pub(in crate::container) fn attach(open: Open<'_>) -> Result<(), RunnerError> {
     let Attached { path, read_only, source, .. } = open.mount;
     let Open { tree: Some(tree), hidden, .. } = open else {
         if let Source::Node(_) = source {
@@ -370,17 +372,19 @@ pub(in crate::container) fn attach(open: Open<'_>) -> Result<(), String> {
 }
 
 /// Creates a mount point (a folder or a file), if the image has none at this path.
-pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), String> {
+pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), RunnerError> {
     if path.exists() {
         return match path.is_dir() == is_folder {
             true => Ok(()),
-            false if is_folder => Err(format!("{} is a file in the image, so a folder cannot be attached there", path.display())),
-            false => Err(format!("{} is a folder in the image, so a file cannot be attached there", path.display())),
+            false if is_folder => Err(format!("{} is a file in the image, so a folder cannot be attached there", path.display()).into()),
+            false => Err(format!("{} is a folder in the image, so a file cannot be attached there", path.display()).into()),
         };
     }
     if path.is_symlink() {
         if path.parent().is_some_and(nfs::holds) {
-            return Err(format!("{} is a link on an NFS share that leads nowhere: remove it, or choose another path", path.display()));
+            return Err(
+                format!("{} is a link on an NFS share that leads nowhere: remove it, or choose another path", path.display()).into()
+            );
         }
         fs::remove_file(path).map_err(cannot(format!("replace the link {}, which leads nowhere", path.display())))?;
     }

@@ -10,12 +10,14 @@ use super::{
     etc_files::Texts,
     mounts,
 };
-use crate::container::{
-    error::cannot,
-    plan::{Places, Process, Root},
-    planned_mounts::Earlier,
-    rootless,
-    users::Who,
+use crate::{
+    container::{
+        plan::{Places, Process, Root},
+        planned_mounts::Earlier,
+        rootless,
+        users::Who,
+    },
+    error::{RunnerError, cannot},
 };
 use disco_model::services::container_options::{BindOption, Tmpfs};
 use disco_os::folder;
@@ -59,7 +61,7 @@ const HIDDEN: [&str; 12] = [
 pub(crate) const UPPER: &str = "upper";
 
 /// Builds the file system. Afterwards `/` is the image, and the container can reach no files of the node except the attached ones.
-pub(in crate::container) fn build(root: &Root, process: &Process) -> Result<(), String> {
+pub(in crate::container) fn build(root: &Root, process: &Process) -> Result<(), RunnerError> {
     let cwd = &process.cwd;
     // Otherwise the mounts that this function creates would appear on the node too.
     let follows_node = |path: &str| root.surroundings.binds_with(path, BindOption::Slave);
@@ -136,9 +138,9 @@ fn depth(path: &str) -> usize {
 }
 
 /// Mounts a folder in memory.
-fn tmpfs(root: &Root, path: &str) -> Result<(), String> {
+fn tmpfs(root: &Root, path: &str) -> Result<(), RunnerError> {
     let Tmpfs { exec, suid, dev, read_only, has_mode, mut data } =
-        Tmpfs::parse(root.surroundings.tmpfs.get(path).map_or("", String::as_str))?;
+        Tmpfs::parse(root.surroundings.tmpfs.get(path).map_or("", String::as_str)).map_err(String::from)?;
     let mut flags = PLAIN;
     for (flag, is_set) in
         [(MountFlags::NOEXEC, !exec), (MountFlags::NOSUID, !suid), (MountFlags::NODEV, !dev), (MountFlags::RDONLY, read_only)]
@@ -156,7 +158,7 @@ fn console() -> io::Result<OwnedFd> {
 }
 
 /// Lays the container's own files over the layers of the image. They are still there if the task or its predecessor has run before.
-fn overlay(root: &Root, nodev: MountFlags) -> Result<(), String> {
+fn overlay(root: &Root, nodev: MountFlags) -> Result<(), RunnerError> {
     let Places { task, .. } = &root.places;
     let (upper, work) = (format!("{task}/{UPPER}"), format!("{task}/work"));
     if !Path::new(&upper).exists() {
@@ -171,7 +173,7 @@ fn overlay(root: &Root, nodev: MountFlags) -> Result<(), String> {
 }
 
 /// Mounts the files of an ended container, read-only. Returns them, and a lock that keeps the runner from deleting them.
-fn mount_earlier(root: &Root, before: &Earlier) -> Result<(fs::File, OwnedFd), String> {
+fn mount_earlier(root: &Root, before: &Earlier) -> Result<(fs::File, OwnedFd), RunnerError> {
     let locked = fs::File::open(&before.folder).and_then(|folder| folder.lock_shared().map(|()| folder));
     let locked = locked.map_err(cannot("open the files of its predecessor"))?;
     stack(root, &before.layers, &format!("{}/{UPPER}", before.folder), None, "before", MountFlags::NODEV | MountFlags::RDONLY)?;
@@ -183,7 +185,7 @@ fn folder(path: &str) -> Result<OwnedFd, Errno> {
 }
 
 /// Mounts `upper` over these layers, at the folder `name` of the task. Without a `work` folder, nothing can be written.
-fn stack(root: &Root, layers: &[String], upper: &str, work: Option<&str>, name: &str, flags: MountFlags) -> Result<(), String> {
+fn stack(root: &Root, layers: &[String], upper: &str, work: Option<&str>, name: &str, flags: MountFlags) -> Result<(), RunnerError> {
     let Places { runner, task, .. } = &root.places;
     let at = format!("{task}/{name}");
     fs::create_dir_all(&at).map_err(cannot("make a folder for its files"))?;
@@ -207,24 +209,24 @@ fn stack(root: &Root, layers: &[String], upper: &str, work: Option<&str>, name: 
     let mounted = mount("overlay", &*at, "overlay", flags, Some(&*text(options)?)).map_err(io::Error::from);
     mounted.map_err(|error| match error.kind() {
         _ if error.raw_os_error() == Some(Errno::NODEV.raw_os_error()) => {
-            "this machine's kernel has no overlayfs, which containers need: `modprobe overlay` loads it if it is installed".to_owned()
+            "this machine's kernel has no overlayfs, which containers need: `modprobe overlay` loads it if it is installed".into()
         }
         ErrorKind::InvalidInput => {
-            format!("the file system of {task} cannot hold the files of containers (overlayfs): use a disk with ext4, xfs or btrfs")
+            format!("the file system of {task} cannot hold the files of containers (overlayfs): use a disk with ext4, xfs or btrfs").into()
         }
-        _ => format!("cannot put the layers of its image together (overlayfs): {error}"),
+        _ => cannot("put the layers of its image together (overlayfs)")(error),
     })
 }
 
 /// Mounts a file system exactly at this path, never through a symbolic link. Kernel file systems contain files that the container must not
 /// use. `protect` hides these files by their paths, which works only if the file system is at its expected path.
-fn of_kernel(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), String> {
+fn of_kernel(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), RunnerError> {
     replace_link(path)?;
     new(path, kind, flags, options)
 }
 
 /// As [`of_kernel`], for a detached mount, which has been created but is not attached to a path yet.
-fn attach_kernel(path: &str, tree: &OwnedFd) -> Result<(), String> {
+fn attach_kernel(path: &str, tree: &OwnedFd) -> Result<(), RunnerError> {
     replace_link(path)?;
     fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
     move_mount(tree, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(cannot(format!("attach {path}")))
@@ -232,7 +234,7 @@ fn attach_kernel(path: &str, tree: &OwnedFd) -> Result<(), String> {
 
 /// If the image has a link or a file at this path, deletes it. A mount that followed a link would end up at a different path, where its
 /// files are not hidden.
-fn replace_link(path: &str) -> Result<(), String> {
+fn replace_link(path: &str) -> Result<(), RunnerError> {
     match fs::symlink_metadata(path).is_ok_and(|about| !about.is_dir()) {
         true => fs::remove_file(path).map_err(cannot(format!("replace {path} of the image"))),
         false => Ok(()),
@@ -240,16 +242,16 @@ fn replace_link(path: &str) -> Result<(), String> {
 }
 
 /// Mounts a new file system, and makes the folder for it if the image has none.
-fn new(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), String> {
+fn new(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), RunnerError> {
     fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
     mount(kind, path, kind, flags, Some(&*text(options.to_owned())?)).map_err(cannot(format!("mount {path}")))
 }
 
-fn text(options: String) -> Result<CString, String> {
-    CString::new(options).map_err(|_| "a path contains a NUL byte".to_owned())
+fn text(options: String) -> Result<CString, RunnerError> {
+    CString::new(options).map_err(|_| "a path contains a NUL byte".into())
 }
 
-fn protect() -> Result<(), String> {
+fn protect() -> Result<(), RunnerError> {
     for path in READ_ONLY {
         match mount_bind(path, path) {
             // This path does not exist on this kernel.

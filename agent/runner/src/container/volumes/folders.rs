@@ -7,9 +7,9 @@
 //! can name other content instead. The volume has a temporary name until it is completely filled. Once a volume has its final name, it may
 //! be in use, so it is never filled again.
 
-use super::{copy, copy::Seen};
+use super::copy::{self, Seen};
 use crate::{
-    container::error::cannot,
+    error::{RunnerError, cannot},
     storage::{loop_volume, paths},
 };
 use disco_model::{
@@ -80,7 +80,7 @@ pub(crate) fn names_of(name: &str, number: Option<u64>) -> Result<(String, Strin
 
 /// Opens the folder of a volume. A new volume has to be filled before it is used. `volumes`: see [`folder_of`]. The mounts of this
 /// process must be separate from the node's.
-pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), String> {
+pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), RunnerError> {
     let around = format!("{volumes}/{project}");
     let name = &stored_name(Path::new(&around), name);
     let path = Path::new(&around).join(name);
@@ -147,7 +147,7 @@ pub(in crate::container) fn in_image(at: &Path) -> Option<Metadata> {
 
 impl Unfilled {
     /// Fills the volume, and then gives it its final name. `to`: the volume. `at`: where the container will have it.
-    pub fn fill(self, to: &Path, at: &Path, first: First) -> Result<(), String> {
+    pub fn fill(self, to: &Path, at: &Path, first: First) -> Result<(), RunnerError> {
         let wrong = || format!("fill the volume at {} with its first files", at.display());
         let in_image = in_image(at);
         let filled = match first {
@@ -167,7 +167,7 @@ impl Unfilled {
 }
 
 /// Opens the folder in which the node notes what it has brought into a volume from beside cluster.js. No container sees it.
-pub(crate) fn open_notes(volumes: &str, project: &str, name: &str) -> Result<OwnedFd, String> {
+pub(crate) fn open_notes(volumes: &str, project: &str, name: &str) -> Result<OwnedFd, RunnerError> {
     let around = Path::new(volumes).join(project);
     let path = paths::beside(&around.join(stored_name(&around, name)), paths::NOTES);
     let opened = fs::create_dir_all(&path).and_then(|()| fs::File::open(&path));

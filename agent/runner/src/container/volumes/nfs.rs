@@ -3,7 +3,10 @@
 //! Only the process that builds the container does this, and only the container has the mount. So a silent server cannot block the runner,
 //! and nothing that deletes a folder of the node can reach the share's files.
 
-use crate::container::{error::cannot, netlink::namespace::network_of};
+use crate::{
+    container::netlink::namespace::network_of,
+    error::{RunnerError, cannot},
+};
 use disco_model::volumes::nfs::NfsShare;
 use rustix::{
     fs::{NFS_SUPER_MAGIC, statfs},
@@ -25,11 +28,11 @@ use std::{
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Returns a mount that is attached nowhere. After an error, this process must end: only that interrupts the kernel's attempt.
-pub(in crate::container) fn open(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, String> {
+pub(in crate::container) fn open(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
     let ((done, outcome), wanted) = (mpsc::channel(), share.clone());
     thread::Builder::new().spawn(move || drop(done.send(mount(&wanted, runner_pid)))).map_err(cannot("start a thread"))?;
-    let mounted = outcome.recv_timeout(PATIENCE).unwrap_or_else(|_| Err(format!("no answer within {} s", PATIENCE.as_secs())));
-    let mounted = mounted.map_err(|why| format!("cannot mount the NFS share {}: {why}", share.source))?;
+    let mounted = outcome.recv_timeout(PATIENCE).unwrap_or_else(|_| Err(format!("no answer within {} s", PATIENCE.as_secs()).into()));
+    let mounted = mounted.map_err(|error| error.during(format!("mount the NFS share {}", share.source)))?;
     // `init` forks, which needs a single thread. The kernel lists even a joined one a little longer.
     while fs::read_dir("/proc/self/task").is_ok_and(|threads| threads.count() > 1) {
         thread::sleep(Duration::from_millis(1));
@@ -41,7 +44,7 @@ pub(in crate::container) fn holds(path: &Path) -> bool {
     statfs(path).is_ok_and(|system| system.f_type == NFS_SUPER_MAGIC)
 }
 
-fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, String> {
+fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
     // The server knows the node's address, and the last writes must arrive after the container's network is gone.
     let network = network_of(runner_pid).map_err(cannot("find the node's network"))?;
     move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).map_err(cannot("enter the node's network"))?;
@@ -63,7 +66,7 @@ fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, String> {
             (_, None) => fsconfig_set_flag(&system, name).map_err(refused)?,
         }
     }
-    fsconfig_create(&system).and_then(|()| fsmount(&system, FsMountFlags::FSMOUNT_CLOEXEC, flags)).map_err(explain)
+    Ok(fsconfig_create(&system).and_then(|()| fsmount(&system, FsMountFlags::FSMOUNT_CLOEXEC, flags)).map_err(explain)?)
 }
 
 fn explain(error: Errno) -> String {

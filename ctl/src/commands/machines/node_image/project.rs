@@ -127,7 +127,10 @@ fn check(out: Out, mut declaration: Declaration, modules: &Modules) -> Result<()
     for name in needed.into_iter().filter(|name| secrets.iter().all(|secret| secret.name != *name)) {
         out.say(format!("warning: the image lacks the secret `{name}`, so its services wait for `disco secret set {name}`"));
     }
-    check_first_project(declaration).map_err(refused)?.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+    check_first_project(declaration)
+        .map_err(|error| refused(error.to_string()))?
+        .iter()
+        .for_each(|warning| out.say(format!("warning: {}", plain(warning))));
     Ok(())
 }
 

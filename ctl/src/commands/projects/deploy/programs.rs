@@ -1,5 +1,6 @@
 //! Runs the programs of a deploy, and keeps the end of what they say.
 
+use crate::terminal::message::ProgramError;
 use disco_model::projects::deploy::{LOG_BYTES_KEPT, Source, is_commit};
 use futures_lite::{AsyncBufReadExt as _, AsyncReadExt as _, io::BufReader};
 use proto::with_timeout;
@@ -46,11 +47,13 @@ pub fn git(source: &Source, arguments: &[&str]) -> Command {
 ///
 /// # Errors
 /// What git has said.
-pub async fn head(source: &Source) -> Result<String, String> {
+pub async fn head(source: &Source) -> Result<String, ProgramError> {
     let mut said = Tail::default();
     let ended = with_timeout(POLL_MAX, run(git(source, &["head"]), Stdio::piped(), |line| said.push(line))).await;
-    let ended = ended.ok_or_else(|| format!("no answer within {} s", POLL_MAX.as_secs()))?.map_err(|e| format!("cannot run git: {e}"))?;
-    Some(String::from_utf8_lossy(&ended.stdout).trim().to_owned()).filter(|id| is_commit(id)).ok_or_else(|| said.in_one_line())
+    let ended = ended
+        .ok_or_else(|| format!("no answer within {} s", POLL_MAX.as_secs()))?
+        .map_err(|source| ProgramError::Start { program: "git".into(), source })?;
+    Some(String::from_utf8_lossy(&ended.stdout).trim().to_owned()).filter(|id| is_commit(id)).ok_or_else(|| said.in_one_line().into())
 }
 
 /// Calls `tell` with each line of the standard error. Dropping the future kills the program and its children.

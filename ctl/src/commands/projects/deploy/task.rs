@@ -140,7 +140,7 @@ impl Follower {
         // An error may say after how many milliseconds it came.
         let words = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
         let known = &self.known;
-        let found = programs::head(&self.source).await;
+        let found = programs::head(&self.source).await.map_err(String::from);
         let has_worked = std::mem::replace(&mut self.head, found.clone().ok()).is_some();
         let step = match found {
             // One failure is no problem yet.

@@ -7,15 +7,20 @@ use disco_model::projects::{
     script::{Declaration, ModuleSet},
 };
 
+/// The leader would refuse a declaration. The text says why; callers only show it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct DeclarationError(String);
+
 /// Returns the warnings.
 ///
 /// # Errors
 /// Why the leader would refuse the declaration.
-pub fn check_first_project(declaration: Declaration) -> Result<Vec<String>, String> {
+pub fn check_first_project(declaration: Declaration) -> Result<Vec<String>, DeclarationError> {
     let (state, project, set) = (State::without_nodes(), Project::FIRST, ModuleSet::default());
     let mut declared = declaration.with_full_names(&project);
     state.complete(&project, &mut declared, true);
-    state.check_declaration(&project, &declared, &set, &state.secret_changes(&project, &set, false), false)?;
-    state.with_settings(&declared.settings)?;
+    state.check_declaration(&project, &declared, &set, &state.secret_changes(&project, &set, false), false).map_err(DeclarationError)?;
+    state.with_settings(&declared.settings).map_err(DeclarationError)?;
     Ok(dead_links(&state, &project, &declared))
 }

@@ -70,6 +70,17 @@ pub struct Origin {
     pub awaited_nodes: u32,
 }
 
+/// Why the content of a file cannot be used as a [`ClusterBackup`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClusterBackupError {
+    #[error("it has no backup of a cluster, or one of a newer release of Disco")]
+    Undecodable,
+    #[error("a newer release of Disco has made it")]
+    TooNew,
+    #[error("its parts do not fit together")]
+    Inconsistent,
+}
+
 impl ClusterBackup {
     pub fn new(mut state: State, index: u64, at_ms: u64, secrets_key: SecretValue) -> ClusterBackup {
         state.forget_first_contents();
@@ -79,19 +90,18 @@ impl ClusterBackup {
     /// Decodes a backup, and checks that this build can use all of it.
     ///
     /// # Errors
-    /// The reason, as text for the user.
-    pub fn read(bytes: &[u8]) -> Result<ClusterBackup, String> {
-        let backup: ClusterBackup =
-            codec::decode(bytes).map_err(|_| "it has no backup of a cluster, or one of a newer release of Disco")?;
+    /// The bytes are no backup, or this build cannot use it.
+    pub fn read(bytes: &[u8]) -> Result<ClusterBackup, ClusterBackupError> {
+        let backup: ClusterBackup = codec::decode(bytes).map_err(|_| ClusterBackupError::Undecodable)?;
         let (state, key) = (&backup.state, backup.secrets_key.as_bytes());
         if state.kinds_allowed() > KINDS_KNOWN {
-            return Err("a newer release of Disco has made it".into());
+            return Err(ClusterBackupError::TooNew);
         }
         let sealer = Sealer::new(key);
         let has_secrets = state.secrets.iter().flatten().all(|(name, record)| sealer.open(&codec::encode(name), &record.sealed).is_some());
         let has_specs = state.services.values().all(|service| service.specs.contains_key(&service.version));
         if key.len() != 32 || !has_secrets || !has_specs || backup.index > u64::MAX / 2 {
-            return Err("its parts do not fit together".into());
+            return Err(ClusterBackupError::Inconsistent);
         }
         Ok(backup)
     }

@@ -141,7 +141,7 @@ impl Frame {
         let numbers = BLOCKS.end as u16..=u16::MAX;
         // Begin anywhere, so that a new switch does not meet rules that a killed node has left.
         let numbers = numbers.clone().cycle().skip(id as usize % numbers.len()).take(numbers.len());
-        let link = Link::connect(&network, [first, second], numbers, host).map_err(io::Error::other)?;
+        let link = Link::connect(&network, [first, second], numbers, host).map_err(|error| io::Error::other(String::from(error)))?;
         let has_tun = inside(&network, || set_up(link, own))?;
         let (uplink, has_ipv6) = ((link.address.into(), index_of(&name_of(link.number))?), link.address_6.is_some());
         let record = Record { id, folder: fs::metadata(folder)?.ino(), boot: process::boot()?, uplink, has_ipv6, has_tun, own };
