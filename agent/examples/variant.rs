@@ -4,8 +4,8 @@
 //! treats it as a different program.
 
 use disco_core::logic::{
-    replica::Build,
-    state::{Outcome, State},
+    replica::BuildFeatures,
+    state::{CommandOutcome, State},
 };
 use disco_model::command::{Command, KINDS_KNOWN, Proposal};
 use std::{
@@ -21,15 +21,15 @@ fn main() -> ExitCode {
     // Every variant passes `discod --check`. It crashes or hangs only when it runs as a node.
     let is_checked = std::env::args().any(|argument| argument == "--check");
     let build = match variant().as_str() {
-        "same" | "twin" => Build::default(),
-        "older" => Build { kinds_known: KINDS_KNOWN - 1, ..Build::default() },
+        "same" | "twin" => BuildFeatures::default(),
+        "older" => BuildFeatures { kinds_known: KINDS_KNOWN - 1, ..BuildFeatures::default() },
         "crashes" if !is_checked => abort(),
         "hangs" if !is_checked => loop {
             std::thread::park_timeout(Duration::from_secs(1));
         },
         "forwards-nothing" if std::env::args().nth(1).is_some_and(|role| role == "links" || role == "ingress") => abort(),
-        "differs" => Build { apply: apply_otherwise, ..Build::default() },
-        "crashes" | "hangs" | "forwards-nothing" => Build::default(),
+        "differs" => BuildFeatures { apply: apply_otherwise, ..BuildFeatures::default() },
+        "crashes" | "hangs" | "forwards-nothing" => BuildFeatures::default(),
         other => panic!("there is no variant `{other}`"),
     };
     agent::daemon::main(build)
@@ -44,7 +44,7 @@ fn variant() -> String {
 }
 
 /// Applies each command like `discod`, but makes each written value one byte longer.
-fn apply_otherwise(state: &mut State, index: u64, term: u64, mut proposal: Proposal) -> (u64, Outcome) {
+fn apply_otherwise(state: &mut State, index: u64, term: u64, mut proposal: Proposal) -> (u64, CommandOutcome) {
     if let Command::KvSet { value, .. } = &mut proposal.command {
         value.push(b'!');
     }

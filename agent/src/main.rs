@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    agent::daemon::main(disco_core::logic::replica::Build::default())
+    agent::daemon::main(disco_core::logic::replica::BuildFeatures::default())
 }

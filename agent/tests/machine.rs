@@ -14,7 +14,7 @@ use disco_os::{
 };
 use disco_provider::{
     unit,
-    unit::{Beginning, NodeConfig},
+    unit::{JoinMethod, NodeConfig},
 };
 use disco_runner::cgroups::{groups, groups::Cgroups};
 use proto::v1::{self, read_reply::Result as Reply, read_request::Query, write_request::Op};
@@ -160,7 +160,7 @@ fn an_installed_node() {
         address: "127.0.0.1:5080",
         cluster: ClusterId(7),
         cluster_name: "m",
-        beginning: Beginning::Originate,
+        beginning: JoinMethod::Originate,
         provider: Default::default(),
     };
     fs::write(unit::CONFIG_NEW, config.text()).expect("root may do this");

@@ -1,5 +1,5 @@
 //! Keeps track of one listening socket's connections, and closes the connections that `eviction` selects.
-//! A connection passes through several stages (see `Stage`). Each stage has a limited number of slots, which this file calls places.
+//! A connection passes through several stages (see `ConnectionStage`). Each stage has a limited number of slots, which this file calls places.
 
 use std::{
     fmt,
@@ -10,12 +10,12 @@ use std::{
 use smol::channel::{Receiver, Sender, bounded};
 
 use crate::{
-    eviction::{Capacity, Party, Stage, Table},
+    eviction::{Capacity, ConnectionGroup, ConnectionStage, Table},
     limits::{FreeMemory, ServerLimits},
-    source::Source,
+    source::SourceNetwork,
 };
 
-/// While memory is short, the number of places at each stage except `Stage::Known` is divided by this constant.
+/// While memory is short, the number of places at each stage except `ConnectionStage::Known` is divided by this constant.
 const SHORT_SHARE: usize = 4;
 
 pub(crate) struct Admission {
@@ -52,66 +52,66 @@ impl Admission {
 
     /// Gives a new connection a place. If all places are taken, this may close other connections. Returns `None` if there is no place. A
     /// connection through a Unix domain socket has no `source`, and its `party` is the local user.
-    pub(crate) fn accept(self: &Arc<Admission>, source: Option<Source>, party: Party) -> Option<Place> {
+    pub(crate) fn accept(self: &Arc<Admission>, source: Option<SourceNetwork>, party: ConnectionGroup) -> Option<ConnectionSlot> {
         let (capacity, is_short) = self.capacity();
         let mut table = self.table();
         // A TLS handshake takes memory too. While memory is short, therefore, refuse new connections once all places for known callers are
         // taken.
-        if is_short && table.count(Stage::Known) >= capacity.known {
+        if is_short && table.count(ConnectionStage::Known) >= capacity.known {
             return None;
         }
         let (close_signal, closed) = bounded(1);
         let (id, _closed) = table.accept(source, party, capacity, Instant::now(), close_signal).ok()?;
-        Some(Place { id, closed, admission: Arc::clone(self) })
+        Some(ConnectionSlot { id, closed, admission: Arc::clone(self) })
     }
 }
 
 /// One connection's place. Dropping it frees the place.
-pub(crate) struct Place {
+pub(crate) struct ConnectionSlot {
     id: u64,
     closed: Receiver<()>,
     admission: Arc<Admission>,
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for ConnectionSlot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Place({})", self.id)
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.admission.table().remove(self.id);
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Waits until this connection has to close to make room for another one.
     pub(crate) async fn evicted(&self) {
         // Nothing is ever sent: the table closes the channel by dropping the sender.
         let _ = self.closed.recv().await;
     }
 
-    fn advance(&self, stage: Stage, caller: Option<u64>) -> bool {
+    fn advance(&self, stage: ConnectionStage, caller: Option<u64>) -> bool {
         let (capacity, _) = self.admission.capacity();
         let mut table = self.admission.table();
-        let party = caller.map(Party::Caller).or_else(|| table.source(self.id).map(Party::Source));
+        let party = caller.map(ConnectionGroup::Caller).or_else(|| table.source(self.id).map(ConnectionGroup::Source));
         party.is_some_and(|party| table.advance(self.id, stage, party, capacity, Instant::now()).is_ok())
     }
 
     /// Call this once the whole ClientHello has arrived. Returns `false` if there is no place for the handshake.
     pub(crate) fn begin_handshake(&self) -> bool {
-        self.advance(Stage::Handshake, None)
+        self.advance(ConnectionStage::Handshake, None)
     }
 
     /// Call this once the handshake is over. `caller` is the caller's id if the service knows the caller, and `None` otherwise. Returns
     /// `false` if there is no place.
     pub(crate) fn begin_serving(&self, caller: Option<u64>) -> bool {
-        self.advance(if caller.is_some() { Stage::Known } else { Stage::Unknown }, caller)
+        self.advance(if caller.is_some() { ConnectionStage::Known } else { ConnectionStage::Unknown }, caller)
     }
 
     /// Returns a handle that lets a service report whether it knows the caller.
-    pub(crate) fn caller_status(self: &Arc<Place>) -> CallerStatusHandle {
+    pub(crate) fn caller_status(self: &Arc<ConnectionSlot>) -> CallerStatusHandle {
         CallerStatusHandle(Arc::downgrade(self))
     }
 
@@ -120,7 +120,7 @@ impl Place {
     }
 
     /// Counts a request as open until the returned value is dropped.
-    pub(crate) fn request(self: &Arc<Place>) -> OpenRequest {
+    pub(crate) fn request(self: &Arc<ConnectionSlot>) -> OpenRequest {
         self.admission.table().begin_request(self.id);
         OpenRequest(Arc::clone(self))
     }
@@ -141,7 +141,7 @@ impl Place {
 /// Lets a service report whether a caller still belongs to the cluster. The server cannot find that out by itself, because TLS only checks
 /// the certificate. Every request carries a `CallerStatusHandle` in its extensions.
 #[derive(Clone, Debug)]
-pub struct CallerStatusHandle(Weak<Place>);
+pub struct CallerStatusHandle(Weak<ConnectionSlot>);
 
 impl CallerStatusHandle {
     /// Marks the caller as known or unknown. Unknown callers cannot take the place of a known one.
@@ -149,7 +149,7 @@ impl CallerStatusHandle {
         let Some(place) = self.0.upgrade() else { return };
         match known {
             // If the connection gets no place among the known callers, it stays among the unknown ones.
-            true if !place.admission.table().is_known(place.id) => drop(place.advance(Stage::Known, None)),
+            true if !place.admission.table().is_known(place.id) => drop(place.advance(ConnectionStage::Known, None)),
             true => {}
             false => place.admission.table().mark_unknown(place.id),
         }
@@ -157,7 +157,7 @@ impl CallerStatusHandle {
 }
 
 /// An open request. A request counts as open until its whole reply (which may be a stream) has been sent, or until the caller is gone.
-pub(crate) struct OpenRequest(Arc<Place>);
+pub(crate) struct OpenRequest(Arc<ConnectionSlot>);
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
@@ -178,8 +178,8 @@ mod tests {
         let room = CheckFreeMemory(Arc::new(move || if asked.load(Ordering::Relaxed) { FreeMemory::Short } else { FreeMemory::Enough }));
         let limits = ServerLimits { connections_max: 8, connections_when_short: 2, free_memory: room, ..ServerLimits::default() };
         let admission = Admission::new(limits);
-        let source = Source::of([10, 0, 0, 1].into());
-        let accept = || admission.accept(Some(source), Party::Source(source));
+        let source = SourceNetwork::of([10, 0, 0, 1].into());
+        let accept = || admission.accept(Some(source), ConnectionGroup::Source(source));
         let connect_known = |caller| {
             let place = accept().expect("there is room");
             assert!(place.begin_handshake() && place.begin_serving(Some(caller)));
@@ -200,7 +200,7 @@ mod tests {
         for (memory, peers, expected) in [(FreeMemory::Enough, 0, 64), (FreeMemory::Enough, 249, 562), (FreeMemory::Short, 249, 265)] {
             let (free_memory, peers) = (CheckFreeMemory(Arc::new(move || memory)), crate::CountPeers(Arc::new(move || peers)));
             let admission = Admission::new(ServerLimits { free_memory, peers, ..ServerLimits::default() });
-            let places: Vec<_> = (0..1000).map_while(|caller| admission.accept(None, Party::Caller(caller))).collect();
+            let places: Vec<_> = (0..1000).map_while(|caller| admission.accept(None, ConnectionGroup::Caller(caller))).collect();
             assert_eq!(places.len(), expected);
         }
     }
@@ -208,9 +208,9 @@ mod tests {
     #[test]
     fn an_evicted_connection_is_notified() {
         let admission = Admission::new(ServerLimits { awaiting_client_hello_max: 1, ..ServerLimits::default() });
-        let source = Source::of([10, 0, 0, 1].into());
-        let first = admission.accept(Some(source), Party::Source(source)).expect("there is a free place");
-        let second = admission.accept(Some(source), Party::Source(source)).expect("the second connection replaces the first one");
+        let source = SourceNetwork::of([10, 0, 0, 1].into());
+        let first = admission.accept(Some(source), ConnectionGroup::Source(source)).expect("there is a free place");
+        let second = admission.accept(Some(source), ConnectionGroup::Source(source)).expect("the second connection replaces the first one");
         smol::block_on(first.evicted());
         assert!(!first.begin_handshake() && second.begin_handshake());
     }

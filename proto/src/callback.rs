@@ -18,7 +18,7 @@ use smol::{
     channel::{Receiver, Sender},
 };
 
-use crate::explain::Cause;
+use crate::explain::ConnectionFailure;
 
 /// The first byte that a node sends when it calls back. No TLS record begins with this byte.
 pub(crate) const CALLBACK_GREETING: u8 = b'C';
@@ -29,9 +29,9 @@ pub type CallbackId = [u8; 16];
 /// The state of one port's callbacks: the callbacks that this process has requested, and those that it makes for other nodes. Clones share
 /// this state.
 #[derive(Clone)]
-pub struct Callbacks(Arc<Shared>);
+pub struct Callbacks(Arc<CallbackState>);
 
-struct Shared {
+struct CallbackState {
     /// The callbacks that this process has requested and still waits for, by id.
     expected: Mutex<BTreeMap<CallbackId, Sender<Async<TcpStream>>>>,
     /// Connections that this process has opened to call back. They wait here until this process's server picks them up.
@@ -40,7 +40,7 @@ struct Shared {
 
 impl Default for Callbacks {
     fn default() -> Callbacks {
-        Callbacks(Arc::new(Shared { expected: Mutex::default(), made: smol::channel::bounded(1) }))
+        Callbacks(Arc::new(CallbackState { expected: Mutex::default(), made: smol::channel::bounded(1) }))
     }
 }
 
@@ -56,7 +56,7 @@ impl Callbacks {
     ///
     /// # Errors
     /// The address cannot be reached.
-    pub async fn call_back(&self, address: &str, id: CallbackId) -> Result<(), Cause> {
+    pub async fn call_back(&self, address: &str, id: CallbackId) -> Result<(), ConnectionFailure> {
         let mut socket = crate::dial::dial(address).await?;
         socket.write_all(&[&[CALLBACK_GREETING], id.as_slice()].concat()).await.map_err(|error| error.to_string())?;
         self.0.made.0.send(socket).await.map_err(|error| error.to_string().into())
@@ -68,7 +68,7 @@ impl Callbacks {
     }
 
     /// Sends `id` to `requests`, and waits for the other node to call back. This function has no timeout, so the caller must apply one.
-    pub(crate) async fn request(&self, requests: &Sender<CallbackId>, id: CallbackId) -> Result<Async<TcpStream>, Cause> {
+    pub(crate) async fn request(&self, requests: &Sender<CallbackId>, id: CallbackId) -> Result<Async<TcpStream>, ConnectionFailure> {
         let (sender, socket) = smol::channel::bounded(1);
         self.expected().insert(id, sender);
         let _expecting = Expecting(self, id);

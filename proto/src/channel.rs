@@ -28,7 +28,7 @@ use tonic::{Status, body::Body};
 use crate::{
     callback::{CallbackId, Callbacks},
     dial::dial,
-    explain::{Cause, TransportError, explain},
+    explain::{ConnectionFailure, TransportError, explain},
     io::{HyperIo, SmolTimer, Spawner, with_timeout},
     is_streaming,
     tls::{SERVER_NAME, Session, session_of},
@@ -73,10 +73,10 @@ impl Default for ChannelLimits {
 /// no call is open.
 #[derive(Clone)]
 pub struct Channel {
-    shared: Arc<Shared>,
+    shared: Arc<ChannelState>,
 }
 
-struct Shared {
+struct ChannelState {
     spawner: Spawner,
     address: Arc<str>,
     target: Target,
@@ -97,7 +97,7 @@ enum Target {
 #[derive(Default)]
 struct State {
     connection: Option<Connection>,
-    last_failure: Option<Cause>,
+    last_failure: Option<ConnectionFailure>,
 }
 
 #[derive(Clone)]
@@ -110,7 +110,7 @@ struct Connection {
 }
 
 struct ConnectionEnd {
-    cause: OnceLock<Cause>,
+    cause: OnceLock<ConnectionFailure>,
     /// Nothing is ever sent on this channel. It closes when `cause` is set, which wakes the receivers.
     end_receiver: smol::channel::Receiver<()>,
 }
@@ -139,7 +139,7 @@ impl Channel {
     }
 
     fn new(spawner: Spawner, address: Arc<str>, target: Target, limits: ChannelLimits) -> Channel {
-        let shared = Shared { spawner, address, target, limits, failures: AtomicU64::new(0), state: Mutex::default() };
+        let shared = ChannelState { spawner, address, target, limits, failures: AtomicU64::new(0), state: Mutex::default() };
         Channel { shared: Arc::new(shared) }
     }
 
@@ -208,7 +208,7 @@ impl tower_service::Service<http::Request<Body>> for Channel {
     }
 }
 
-impl Shared {
+impl ChannelState {
     async fn send(&self, mut request: http::Request<Body>) -> Result<http::Response<ResponseBody>, Status> {
         // The authority is the node's TLS name: tonic's clients leave it empty, but HTTP/2 requires one (RFC 9113, 8.3.1).
         let path = request.uri().path_and_query().cloned().unwrap_or(http::uri::PathAndQuery::from_static("/"));
@@ -276,7 +276,7 @@ impl Shared {
         }
     }
 
-    fn unreachable(&self, cause: Cause) -> Status {
+    fn unreachable(&self, cause: ConnectionFailure) -> Status {
         TransportError { is_unsent: true, cause }.into_status(format_args!("cannot reach {}", self.address))
     }
 
@@ -293,7 +293,7 @@ impl Shared {
         }
     }
 
-    async fn connect(&self) -> Result<Connection, Cause> {
+    async fn connect(&self) -> Result<Connection, ConnectionFailure> {
         let (tls, socket): (_, Async<TcpStream>) = match &self.target {
             Target::Tcp(tls) => (tls, dial(&self.address).await?),
             Target::Callback(tls, callbacks, requests) => {
@@ -313,7 +313,7 @@ impl Shared {
         self.start_http2(stream, Some(session)).await
     }
 
-    async fn start_http2<IO>(&self, io: IO, session: Option<Session>) -> Result<Connection, Cause>
+    async fn start_http2<IO>(&self, io: IO, session: Option<Session>) -> Result<Connection, ConnectionFailure>
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -348,14 +348,14 @@ impl Shared {
 
 impl Connection {
     /// Returns why a call failed. If the connection has ended, this is the error that ended it. Otherwise it is the call's own error.
-    async fn cause(&self, error: &hyper::Error) -> Cause {
+    async fn cause(&self, error: &hyper::Error) -> ConnectionFailure {
         let _ = with_timeout(CAUSE_WAIT, self.ended.end_receiver.recv()).await;
         self.ended.cause.get().cloned().unwrap_or_else(|| explain(error))
     }
 }
 
 /// Builds the error for a failed call. The message says whether the connection was lost or only this call failed.
-fn call_failed(address: &str, end: &ConnectionEnd, cause: Cause) -> Status {
+fn call_failed(address: &str, end: &ConnectionEnd, cause: ConnectionFailure) -> Status {
     let error = TransportError { is_unsent: false, cause };
     match end.cause.get() {
         Some(_) => error.into_status(format_args!("lost the connection to {address}")),

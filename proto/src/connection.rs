@@ -17,7 +17,7 @@ use tonic::{Status, body::Body, metadata::MetadataValue};
 use tower_service::Service;
 
 use crate::{
-    admission::{OpenRequest, Place},
+    admission::{ConnectionSlot, OpenRequest},
     io::{HyperIo, SmolTimer, Spawner, with_timeout},
     is_between_nodes, is_streaming,
     limits::{Caller, CheckFreeMemory, FreeMemory, ServerLimits},
@@ -44,8 +44,14 @@ const SHUTDOWN_MAX: Duration = Duration::from_secs(1);
 
 /// Serves requests until the peer closes the connection, the connection is idle for too long, or the server evicts it to make room for
 /// another connection.
-pub(crate) async fn serve_connection<IO, S>(spawner: Spawner, io: IO, service: S, caller: Caller, place: Arc<Place>, limits: ServerLimits)
-where
+pub(crate) async fn serve_connection<IO, S>(
+    spawner: Spawner,
+    io: IO,
+    service: S,
+    caller: Caller,
+    place: Arc<ConnectionSlot>,
+    limits: ServerLimits,
+) where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send + Unpin + 'static,
@@ -109,7 +115,7 @@ fn is_anonymous(caller: &Caller) -> bool {
 struct Answerer<S> {
     service: S,
     caller: Caller,
-    place: Arc<Place>,
+    place: Arc<ConnectionSlot>,
     request_timeout: Duration,
     script_timeout: Duration,
     free_memory: CheckFreeMemory,

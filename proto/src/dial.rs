@@ -9,14 +9,14 @@ use std::{
 
 use smol::{Async, Timer};
 
-use crate::explain::{Cause, explain};
+use crate::explain::{ConnectionFailure, explain};
 
 /// A firewall may drop the packets of one family, so the next address is tried meanwhile (RFC 8305, 5).
 const NEXT_AFTER: Duration = Duration::from_millis(250);
 
 /// Tries each address of the host. The error says why the last attempt failed. This function has no timeout, so the caller must
 /// apply one.
-pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, Cause> {
+pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, ConnectionFailure> {
     let attempt = |(place, address): (u32, SocketAddr)| {
         Box::pin(async move {
             if place > 0 {
@@ -26,7 +26,7 @@ pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, Cause> {
         })
     };
     let mut attempts: Vec<_> = (0..).zip(resolve(address).await?).map(attempt).collect();
-    let mut last = Err(Cause::from("no such host".to_owned()));
+    let mut last = Err(ConnectionFailure::from("no such host".to_owned()));
     poll_fn(|cx| {
         attempts.retain_mut(|attempt| match attempt.as_mut().poll(cx) {
             Poll::Ready(result) if last.is_err() => {
@@ -41,7 +41,7 @@ pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, Cause> {
     last.inspect(|socket| drop(socket.get_ref().set_nodelay(true)))
 }
 
-async fn resolve(address: &str) -> Result<Vec<SocketAddr>, Cause> {
+async fn resolve(address: &str) -> Result<Vec<SocketAddr>, ConnectionFailure> {
     // First try to parse the text as an IP address. Most targets are IP addresses, and this avoids the extra thread that a name lookup
     // needs.
     if let Ok(address) = address.parse() {

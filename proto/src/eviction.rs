@@ -1,6 +1,6 @@
 //! Decides which connections of a port are closed when there are too many. This module does no I/O: the current time is an argument, and
 //! `admission` closes the connections.
-//! Each [`Stage`] of a connection has a limited number of slots, called places. A source is the network address that a caller connects
+//! Each [`ConnectionStage`] of a connection has a limited number of slots, called places. A source is the network address that a caller connects
 //! from. A party is a group of connections that are counted together. A party's load is its number of connections at one stage. When a
 //! stage is full, the party with the highest load loses a connection first.
 
@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::source::Source;
+use crate::source::SourceNetwork;
 
 /// A connection is protected from eviction for this long after its handshake begins. If the caller is unknown, the protection starts again
 /// when the handshake ends.
@@ -25,7 +25,7 @@ const REMEMBERED_SOURCE_CREDIT: i32 = 4;
 
 /// The stages of a connection, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Stage {
+pub(crate) enum ConnectionStage {
     /// The server is waiting for the whole ClientHello.
     AwaitingClientHello,
     /// The whole ClientHello has arrived, but the TLS handshake is not finished.
@@ -38,9 +38,9 @@ pub(crate) enum Stage {
 
 /// Connections of one party are counted together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Party {
+pub(crate) enum ConnectionGroup {
     /// All callers from one source, except the callers that the service has identified.
-    Source(Source),
+    Source(SourceNetwork),
     /// One identified caller. The number is the id that the service gave it.
     Caller(u64),
 }
@@ -55,12 +55,12 @@ pub(crate) struct Capacity {
 }
 
 impl Capacity {
-    fn of(&self, stage: Stage) -> usize {
+    fn of(&self, stage: ConnectionStage) -> usize {
         match stage {
-            Stage::AwaitingClientHello => self.awaiting_client_hello,
-            Stage::Handshake => self.handshakes,
-            Stage::Unknown => self.unknown_callers,
-            Stage::Known => self.known,
+            ConnectionStage::AwaitingClientHello => self.awaiting_client_hello,
+            ConnectionStage::Handshake => self.handshakes,
+            ConnectionStage::Unknown => self.unknown_callers,
+            ConnectionStage::Known => self.known,
         }
     }
 }
@@ -70,13 +70,13 @@ pub(crate) struct Table<T> {
     next: u64,
     open: BTreeMap<u64, Connection<T>>,
     /// Sources from which members and administrators have connected, oldest first.
-    remembered_sources: VecDeque<Source>,
+    remembered_sources: VecDeque<SourceNetwork>,
 }
 
 struct Connection<T> {
-    stage: Stage,
-    party: Party,
-    source: Option<Source>,
+    stage: ConnectionStage,
+    party: ConnectionGroup,
+    source: Option<SourceNetwork>,
     /// When the connection reached its stage. `mark_unknown` does not change this.
     since: Instant,
     has_sent_request: bool,
@@ -106,8 +106,8 @@ impl<T> Connection<T> {
     fn protection(&self, now: Instant) -> Protection {
         let is_idle = self.requests_open == 0 && now.duration_since(self.idle_since) >= IDLE;
         match self.stage {
-            Stage::Known if !is_idle => Protection::Busy,
-            Stage::Handshake | Stage::Unknown if now.duration_since(self.since) < NEW_FOR => Protection::New,
+            ConnectionStage::Known if !is_idle => Protection::Busy,
+            ConnectionStage::Handshake | ConnectionStage::Unknown if now.duration_since(self.since) < NEW_FOR => Protection::New,
             _ => Protection::None,
         }
     }
@@ -121,13 +121,13 @@ impl<T> Table<T> {
     /// Adds a connection. `source` is `None` for a Unix domain socket. Returns the new connection's id, and the connections to close.
     pub(crate) fn accept(
         &mut self,
-        source: Option<Source>,
-        party: Party,
+        source: Option<SourceNetwork>,
+        party: ConnectionGroup,
         capacity: Capacity,
         now: Instant,
         close_signal: T,
     ) -> Result<(u64, Vec<T>), Full> {
-        let stage = if source.is_some() { Stage::AwaitingClientHello } else { Stage::Known };
+        let stage = if source.is_some() { ConnectionStage::AwaitingClientHello } else { ConnectionStage::Known };
         let closed = self.make_room(stage, party, capacity, now)?;
         let id = self.next;
         self.next += 1;
@@ -138,14 +138,21 @@ impl<T> Table<T> {
     }
 
     /// Moves a connection to another stage. Returns the connections to close.
-    pub(crate) fn advance(&mut self, id: u64, stage: Stage, party: Party, capacity: Capacity, now: Instant) -> Result<Vec<T>, Full> {
+    pub(crate) fn advance(
+        &mut self,
+        id: u64,
+        stage: ConnectionStage,
+        party: ConnectionGroup,
+        capacity: Capacity,
+        now: Instant,
+    ) -> Result<Vec<T>, Full> {
         if self.open.get(&id).ok_or(Full)?.stage == stage {
             return Ok(Vec::new());
         }
         let closed = self.make_room(stage, party, capacity, now)?;
         let connection = self.open.get_mut(&id).ok_or(Full)?;
         (connection.stage, connection.party, connection.since) = (stage, party, now);
-        if let (Stage::Known, Some(source)) = (stage, connection.source) {
+        if let (ConnectionStage::Known, Some(source)) = (stage, connection.source) {
             self.remembered_sources.retain(|known| *known != source);
             self.remembered_sources.push_back(source);
             if self.remembered_sources.len() > REMEMBERED_SOURCES_MAX {
@@ -159,9 +166,9 @@ impl<T> Table<T> {
     /// from now on, other unknown callers can evict it.
     pub(crate) fn mark_unknown(&mut self, id: u64) {
         if let Some(connection) = self.open.get_mut(&id)
-            && let (Stage::Known, Some(source)) = (connection.stage, connection.source)
+            && let (ConnectionStage::Known, Some(source)) = (connection.stage, connection.source)
         {
-            (connection.stage, connection.party) = (Stage::Unknown, Party::Source(source));
+            (connection.stage, connection.party) = (ConnectionStage::Unknown, ConnectionGroup::Source(source));
             self.remembered_sources.retain(|known| *known != source);
         }
     }
@@ -170,15 +177,15 @@ impl<T> Table<T> {
         self.open.remove(&id);
     }
 
-    pub(crate) fn count(&self, stage: Stage) -> usize {
+    pub(crate) fn count(&self, stage: ConnectionStage) -> usize {
         self.open.values().filter(|connection| connection.stage == stage).count()
     }
 
     pub(crate) fn is_known(&self, id: u64) -> bool {
-        self.open.get(&id).is_some_and(|connection| connection.stage == Stage::Known)
+        self.open.get(&id).is_some_and(|connection| connection.stage == ConnectionStage::Known)
     }
 
-    pub(crate) fn source(&self, id: u64) -> Option<Source> {
+    pub(crate) fn source(&self, id: u64) -> Option<SourceNetwork> {
         self.open.get(&id)?.source
     }
 
@@ -204,15 +211,15 @@ impl<T> Table<T> {
     /// request, and `first` for all other callers.
     pub(crate) fn idle_deadline(&self, id: u64, first: Duration, idle: Duration, now: Instant) -> Option<Instant> {
         let connection = self.open.get(&id)?;
-        let limit = if connection.has_sent_request && connection.stage == Stage::Known { idle } else { first };
+        let limit = if connection.has_sent_request && connection.stage == ConnectionStage::Known { idle } else { first };
         // A connection with an open request is not idle: check again later.
         Some(if connection.requests_open > 0 { now } else { connection.idle_since } + limit)
     }
 
-    fn make_room(&mut self, stage: Stage, newcomer: Party, capacity: Capacity, now: Instant) -> Result<Vec<T>, Full> {
+    fn make_room(&mut self, stage: ConnectionStage, newcomer: ConnectionGroup, capacity: Capacity, now: Instant) -> Result<Vec<T>, Full> {
         let too_many = (self.count(stage) + 1).saturating_sub(capacity.of(stage));
         // Known callers keep their places when the number of places shrinks.
-        if stage == Stage::Known && too_many > 1 {
+        if stage == ConnectionStage::Known && too_many > 1 {
             return Err(Full);
         }
         let mut closed = Vec::new();
@@ -224,9 +231,9 @@ impl<T> Table<T> {
     }
 
     /// The connection to close so that a new one fits. A party's load is the number of its connections at this stage, minus its credit.
-    fn connection_to_evict(&self, stage: Stage, newcomer: Party, now: Instant) -> Option<u64> {
+    fn connection_to_evict(&self, stage: ConnectionStage, newcomer: ConnectionGroup, now: Instant) -> Option<u64> {
         let at_stage = || self.open.iter().filter(|(_, connection)| connection.stage == stage);
-        let mut loads: BTreeMap<Party, i32> = BTreeMap::from([(newcomer, -self.credit(newcomer))]);
+        let mut loads: BTreeMap<ConnectionGroup, i32> = BTreeMap::from([(newcomer, -self.credit(newcomer))]);
         for (_, connection) in at_stage() {
             *loads.entry(connection.party).or_insert_with(|| -self.credit(connection.party)) += 1;
         }
@@ -244,9 +251,9 @@ impl<T> Table<T> {
         at_stage().filter_map(may_evict).min().map(|(.., id)| id)
     }
 
-    fn credit(&self, party: Party) -> i32 {
+    fn credit(&self, party: ConnectionGroup) -> i32 {
         match party {
-            Party::Source(source) if self.remembered_sources.contains(&source) => REMEMBERED_SOURCE_CREDIT,
+            ConnectionGroup::Source(source) if self.remembered_sources.contains(&source) => REMEMBERED_SOURCE_CREDIT,
             _ => 0,
         }
     }

@@ -10,29 +10,29 @@ use tonic::Status;
 
 /// Why a connection could not be made, or has ended.
 #[derive(Clone, Debug)]
-pub struct Cause {
+pub struct ConnectionFailure {
     words: String,
-    pub rejected: Option<Rejected>,
+    pub rejected: Option<RejectedSide>,
 }
 
 /// Whose certificate a handshake has failed on.
 #[derive(Clone, Debug)]
-pub enum Rejected {
+pub enum RejectedSide {
     /// The peer has rejected our certificate.
     Ours,
     /// We have rejected the peer's certificate for a reason other than expiry. The value is the error of our own verifier.
     Theirs(Option<Arc<dyn Error + Send + Sync>>),
 }
 
-impl From<String> for Cause {
-    fn from(words: String) -> Cause {
-        Cause { words, rejected: None }
+impl From<String> for ConnectionFailure {
+    fn from(words: String) -> ConnectionFailure {
+        ConnectionFailure { words, rejected: None }
     }
 }
 
-impl Error for Cause {}
+impl Error for ConnectionFailure {}
 
-impl fmt::Display for Cause {
+impl fmt::Display for ConnectionFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.words)
     }
@@ -44,7 +44,7 @@ impl fmt::Display for Cause {
 pub struct TransportError {
     /// There was no connection, so the peer has certainly not received the request.
     pub is_unsent: bool,
-    pub cause: Cause,
+    pub cause: ConnectionFailure,
 }
 
 impl TransportError {
@@ -56,12 +56,12 @@ impl TransportError {
     /// The error with which our verifier has rejected the peer's certificate.
     pub fn verdict<E: Error + 'static>(status: &Status) -> Option<&E> {
         match &TransportError::of(status)?.cause.rejected {
-            Some(Rejected::Theirs(Some(error))) => error.downcast_ref(),
+            Some(RejectedSide::Theirs(Some(error))) => error.downcast_ref(),
             _ => None,
         }
     }
 
-    pub fn rejected(status: &Status) -> Option<&Rejected> {
+    pub fn rejected(status: &Status) -> Option<&RejectedSide> {
         TransportError::of(status)?.cause.rejected.as_ref()
     }
 
@@ -74,7 +74,7 @@ impl TransportError {
 }
 
 /// The root cause of `error`, in a few words.
-pub(crate) fn explain(error: &(dyn Error + 'static)) -> Cause {
+pub(crate) fn explain(error: &(dyn Error + 'static)) -> ConnectionFailure {
     let mut cause = error;
     loop {
         if let Some(tls) = cause.downcast_ref::<TlsError>() {
@@ -109,12 +109,12 @@ fn explain_io(error: &io::Error) -> String {
     }
 }
 
-fn explain_tls(error: &TlsError) -> Cause {
-    let theirs = |why: &dyn fmt::Display, verdict| Cause {
+fn explain_tls(error: &TlsError) -> ConnectionFailure {
+    let theirs = |why: &dyn fmt::Display, verdict| ConnectionFailure {
         words: format!("its certificate is refused: {why}"),
-        rejected: Some(Rejected::Theirs(verdict)),
+        rejected: Some(RejectedSide::Theirs(verdict)),
     };
-    let ours = |why: &str| Cause { words: format!("it refuses our certificate{why}"), rejected: Some(Rejected::Ours) };
+    let ours = |why: &str| ConnectionFailure { words: format!("it refuses our certificate{why}"), rejected: Some(RejectedSide::Ours) };
     match error {
         TlsError::InvalidCertificate(CertificateError::Other(other)) => theirs(other, Some(other.0.clone())),
         TlsError::InvalidCertificate(CertificateError::Expired) => "its certificate has expired".to_owned().into(),

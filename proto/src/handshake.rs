@@ -18,7 +18,7 @@ use futures_rustls::{LazyConfigAcceptor, server::TlsStream};
 use rustls::{ServerConfig, server::Acceptor};
 use smol::Async;
 
-use crate::{admission::Place, callback::CALLBACK_GREETING};
+use crate::{admission::ConnectionSlot, callback::CALLBACK_GREETING};
 
 /// RFC 8446, 5.1: content type of the record that begins a handshake.
 const TLS_HANDSHAKE: u8 = 22;
@@ -39,7 +39,7 @@ pub(crate) struct Bounded<S> {
 
 /// Runs `work` until `deadline`, or until this connection loses its place to another connection (see `admission`).
 pub(crate) fn until_evicted<T>(
-    place: &Place,
+    place: &ConnectionSlot,
     deadline: Instant,
     work: impl Future<Output = io::Result<T>>,
 ) -> impl Future<Output = io::Result<T>> {
@@ -56,20 +56,20 @@ pub(crate) fn until_evicted<T>(
 
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum ConnectionPurpose {
     Requests,
     Link,
     Callback,
 }
 
 /// Waits for the first byte of a connection, and leaves it in the socket.
-pub(crate) async fn purpose_of(socket: &Async<TcpStream>) -> io::Result<Purpose> {
+pub(crate) async fn purpose_of(socket: &Async<TcpStream>) -> io::Result<ConnectionPurpose> {
     let mut first = [0];
     match socket.peek(&mut first).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ if first[0] == TLS_HANDSHAKE => Ok(Purpose::Requests),
-        _ if first[0] == LINK_GREETING => Ok(Purpose::Link),
-        _ if first[0] == CALLBACK_GREETING => Ok(Purpose::Callback),
+        _ if first[0] == TLS_HANDSHAKE => Ok(ConnectionPurpose::Requests),
+        _ if first[0] == LINK_GREETING => Ok(ConnectionPurpose::Link),
+        _ if first[0] == CALLBACK_GREETING => Ok(ConnectionPurpose::Callback),
         _ => Err(io::Error::new(io::ErrorKind::InvalidData, "not TLS")),
     }
 }
@@ -77,7 +77,7 @@ pub(crate) async fn purpose_of(socket: &Async<TcpStream>) -> io::Result<Purpose>
 pub(crate) async fn finish_handshake(
     socket: Async<TcpStream>,
     tls: Arc<ServerConfig>,
-    place: &Place,
+    place: &ConnectionSlot,
 ) -> io::Result<TlsStream<Bounded<Async<TcpStream>>>> {
     let client_hello = LazyConfigAcceptor::new(Acceptor::default(), Bounded { inner: socket, left: HANDSHAKE_BYTES_MAX }).await?;
     if !place.begin_handshake() {

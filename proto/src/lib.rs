@@ -31,14 +31,14 @@ pub mod wire;
 pub use admission::CallerStatusHandle;
 pub use callback::{CallbackId, Callbacks};
 pub use channel::{Channel, ChannelLimits};
-pub use explain::{Cause, Rejected, TransportError};
+pub use explain::{ConnectionFailure, RejectedSide, TransportError};
 pub use handshake::LINK_GREETING;
 pub use io::{HyperIo, SmolTimer, Spawner, poll_read_scratch, with_timeout};
 pub use limits::{Caller, CheckFreeMemory, CountPeers, FreeMemory, IdentifyCaller, ServerLimits, TakeLink};
 pub use prost::Message;
 pub use routes::Routes;
 pub use server::{Listener, serve};
-pub use source::Source;
+pub use source::SourceNetwork;
 pub use tls::{MANAGER_NAME, SERVER_NAME, Session, client_config, client_config_with, server_config};
 
 /// Generated from `proto/disco.proto`: messages, clients and servers.

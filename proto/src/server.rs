@@ -23,14 +23,14 @@ use tonic::body::Body;
 use tower_service::Service;
 
 use crate::{
-    admission::{Admission, Place},
+    admission::{Admission, ConnectionSlot},
     connection::serve_connection,
-    eviction::Party,
+    eviction::ConnectionGroup,
     explain::explain,
-    handshake::{Purpose, finish_handshake, purpose_of, until_evicted},
+    handshake::{ConnectionPurpose, finish_handshake, purpose_of, until_evicted},
     io::Spawner,
     limits::{Caller, ServerLimits},
-    source::Source,
+    source::SourceNetwork,
     tls::session_of,
 };
 use disco_os::socket_path::SocketPath;
@@ -153,8 +153,8 @@ where
     S::Future: Send + Unpin + 'static,
 {
     fn admit_tcp(&self, socket: Async<TcpStream>, address: SocketAddr, tls: Arc<ServerConfig>) {
-        let source = Source::of(address.ip());
-        let Some(place) = self.admission.accept(Some(source), Party::Source(source)) else {
+        let source = SourceNetwork::of(address.ip());
+        let Some(place) = self.admission.accept(Some(source), ConnectionGroup::Source(source)) else {
             return log::debug!("{address}: closed: too many connections");
         };
         // Both sides send small frames. Waiting to fill packets (Nagle) would only add latency.
@@ -165,14 +165,14 @@ where
             // A future takes as much memory as its largest state. During an attack, most connections never get past this first step.
             // So the later steps are boxed, and take memory only when they begin.
             match until_evicted(&place, deadline, purpose_of(&socket)).await {
-                Ok(Purpose::Requests) => {}
-                Ok(Purpose::Link) => {
+                Ok(ConnectionPurpose::Requests) => {}
+                Ok(ConnectionPurpose::Link) => {
                     if let Ok(socket) = socket.into_inner() {
                         (limits.take_link.0)(socket);
                     }
                     return;
                 }
-                Ok(Purpose::Callback) => {
+                Ok(ConnectionPurpose::Callback) => {
                     let accepted = Box::pin(until_evicted(&place, deadline, limits.callbacks.accept(socket))).await;
                     return accepted.unwrap_or_else(|error| log::debug!("{address}: {}", explain(&error)));
                 }
@@ -188,7 +188,7 @@ where
             Ok(uid) => uid,
             Err(error) => return log::debug!("control.sock: cannot identify the caller: {error}"),
         };
-        let Some(place) = self.admission.accept(None, Party::Caller(uid.into())) else { return };
+        let Some(place) = self.admission.accept(None, ConnectionGroup::Caller(uid.into())) else { return };
         let caller = Caller { certificate: None, address: "control.sock".into(), uid: Some(uid), session: None };
         let serving = serve_connection(self.spawner.clone(), socket, self.service.clone(), caller, Arc::new(place), self.limits.clone());
         self.spawner.0.spawn(serving).detach();
@@ -200,7 +200,7 @@ async fn serve_tls<S>(
     socket: Async<TcpStream>,
     tls: Arc<ServerConfig>,
     service: S,
-    place: Place,
+    place: ConnectionSlot,
     deadline: Instant,
     limits: ServerLimits,
 ) where

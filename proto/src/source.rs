@@ -6,12 +6,12 @@ use std::net::IpAddr;
 /// can usually use every address in that network (RFC 6177).
 /// An IPv4 address written as IPv6 (`::ffff:10.0.0.1`) counts as the IPv4 address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Source(u128);
+pub struct SourceNetwork(u128);
 
-impl Source {
+impl SourceNetwork {
     /// The source that an address belongs to.
-    pub fn of(address: IpAddr) -> Source {
-        Source(match address.to_canonical() {
+    pub fn of(address: IpAddr) -> SourceNetwork {
+        SourceNetwork(match address.to_canonical() {
             IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
             // The lower 64 bits of an IPv6 source are zero, but the lower 64 bits of a mapped IPv4 address are never all zero. So the two
             // kinds cannot collide.
@@ -37,7 +37,7 @@ mod tests {
             ("::1", "0.0.0.0", false),
         ];
         for (one, other, same) in table {
-            let source = |text: &str| Source::of(text.parse().expect("an address"));
+            let source = |text: &str| SourceNetwork::of(text.parse().expect("an address"));
             assert_eq!(source(one) == source(other), same, "{one} and {other}");
         }
     }

@@ -36,12 +36,12 @@ const PAGES_MAX: u32 = 100;
 /// A client for EC2 and IAM in one region. Calls block. A call starts no new attempt after [`Client::CALL_TIME_MAX`].
 #[derive(Clone)]
 pub struct Client {
-    shared: Arc<Shared>,
+    shared: Arc<ClientState>,
     dry_run: bool,
     time_limit: Duration,
 }
 
-struct Shared {
+struct ClientState {
     agent: ureq::Agent,
     region: String,
     ec2: Endpoint,
@@ -153,7 +153,7 @@ impl Builder {
         let agent = http::agent(roots.as_deref(), self.time_limit).map_err(|source| setting(named, source))?;
         let chain = || Box::new(Chain::new(self.environment, self.profile, Arc::clone(&self.clock)));
         let source = self.source.unwrap_or_else(|| chain());
-        let shared = Shared {
+        let shared = ClientState {
             agent,
             ec2: endpoint::ec2(&self.region, ec2.as_deref()),
             iam: endpoint::iam(&self.region, iam.as_deref()),

@@ -7,22 +7,22 @@
 //! copies REPOSITORY password                 for `restic`
 //! ```
 
-use disco_copies::{Folder, Options, Secret, check, copy, create, restore, snapshots};
+use disco_copies::{CopyOptions, FolderStorage, RepositorySecret, check, copy, create, restore, snapshots};
 use std::{env, error::Error, time::Duration};
 
 /// This secret is public, so use it only for measurements.
-const SECRET: Secret = Secret([0; 32]);
+const SECRET: RepositorySecret = RepositorySecret([0; 32]);
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let [repository, work @ ..] = &*args else { return Err("usage: copies REPOSITORY copy|restore|check|password ...".into()) };
-    let mut place = Folder(repository.into());
+    let mut place = FolderStorage(repository.into());
     let mut newest = || snapshots(&mut place, &SECRET)?.pop().ok_or_else(|| Box::<dyn Error>::from("there is no copy"));
     match work {
         ["copy", folder, spool] => {
             create(&mut place, &SECRET)?;
-            let options = Options {
+            let options = CopyOptions {
                 spool: spool.into(),
                 spool_bytes_max: 1 << 30,
                 host: "bench".to_owned(),

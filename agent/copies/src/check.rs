@@ -1,7 +1,7 @@
 //! Reads stored data back and verifies it: all that one snapshot needs, a share of the repository's files, or both.
 
 use crate::{
-    Checked, Error, Place, Secret,
+    CheckSummary, Error, RepositorySecret, RepositoryStorage,
     format::{BlobKind, Id, NodeKind},
     index::Blob,
     repository::{Repository, damaged, pack_name, place_error, read_error},
@@ -18,7 +18,7 @@ const CHUNK_BYTES_MAX: u32 = 9 << 20;
 
 /// Packs, index files and snapshots, chosen by the first 16 bits of their ids. Shares that follow each other cover the whole repository in turn.
 #[derive(Clone, Debug)]
-pub struct Share {
+pub struct CheckSample {
     /// The first value.
     pub first: u16,
     /// How many values, up to 65536. After 65535 comes 0.
@@ -27,12 +27,12 @@ pub struct Share {
     pub written: Vec<(String, u64)>,
 }
 
-impl Share {
+impl CheckSample {
     fn has(&self, bytes: [u8; 2]) -> bool {
         u32::from(u16::from_be_bytes(bytes).wrapping_sub(self.first)) < self.count
     }
 
-    fn files(&self, place: &mut dyn Place) -> Result<BTreeMap<String, u64>, Error> {
+    fn files(&self, place: &mut dyn RepositoryStorage) -> Result<BTreeMap<String, u64>, Error> {
         let folders = Vec::from_iter((0..=u8::MAX).filter(|high| (0..=u8::MAX).any(|low| self.has([*high, low]))));
         let mut files = packs_in(place, &folders)?;
         // A copy reads neither earlier snapshots nor superseded index files, so nothing else would notice their damage.
@@ -48,7 +48,7 @@ impl Share {
 ///
 /// # Errors
 /// An operation on `place` failed, or data is missing or damaged.
-pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<Checked, Error> {
+pub fn check(place: &mut dyn RepositoryStorage, secret: &RepositorySecret, snapshot: &str) -> Result<CheckSummary, Error> {
     read_back(place, secret, Some(snapshot), None)
 }
 
@@ -57,10 +57,15 @@ pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<C
 ///
 /// # Errors
 /// As [`check`].
-pub fn read_back(place: &mut dyn Place, secret: &Secret, snapshot: Option<&str>, share: Option<&Share>) -> Result<Checked, Error> {
+pub fn read_back(
+    place: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
+    snapshot: Option<&str>,
+    share: Option<&CheckSample>,
+) -> Result<CheckSummary, Error> {
     let mut files = share.map(|share| share.files(place)).transpose()?.unwrap_or_default();
     place.will_process(files.values().sum());
-    let mut checked = Checked { files: 0, bytes: 0 };
+    let mut checked = CheckSummary { files: 0, bytes: 0 };
     if let Some(snapshot) = snapshot {
         let mut repository = Repository::open(place, secret)?;
         let tree = repository.snapshot(snapshot)?.tree;
@@ -70,7 +75,7 @@ pub fn read_back(place: &mut dyn Place, secret: &Secret, snapshot: Option<&str>,
         check.chunks(&mut files)?;
     }
     for (name, length) in files {
-        Whole::new(&name, length).finish(place)?;
+        SequentialReader::new(&name, length).finish(place)?;
         checked.bytes += length;
     }
     Ok(checked)
@@ -80,7 +85,7 @@ struct Check<'a, 'p> {
     repository: Repository<'p>,
     /// For each position in the index, as what the snapshot needs that blob. A tree is verified already.
     needed: Vec<Option<BlobKind>>,
-    checked: &'a mut Checked,
+    checked: &'a mut CheckSummary,
 }
 
 impl Check<'_, '_> {
@@ -119,12 +124,12 @@ impl Check<'_, '_> {
                 repository.place.will_process(blob.length.into());
             }
         }
-        let (mut current, mut whole) = (None, None::<Whole>);
+        let (mut current, mut whole) = (None, None::<SequentialReader>);
         for position in order {
             let (pack, blob) = repository.locate(position as usize)?;
             if current.replace(pack) != Some(pack) {
                 whole.map_or(Ok(()), |whole| whole.finish(repository.place))?;
-                whole = files.remove_entry(&pack_name(&pack)).map(|(name, length)| Whole::new(&name, length));
+                whole = files.remove_entry(&pack_name(&pack)).map(|(name, length)| SequentialReader::new(&name, length));
             }
             match &mut whole {
                 Some(whole) => whole.verify(&mut repository, &blob)?,
@@ -140,7 +145,7 @@ impl Check<'_, '_> {
 }
 
 /// Reads a file once from its beginning to its end.
-struct Whole {
+struct SequentialReader {
     name: String,
     length: u64,
     digest: digest::Context,
@@ -149,9 +154,9 @@ struct Whole {
     from: u64,
 }
 
-impl Whole {
-    fn new(name: &str, length: u64) -> Whole {
-        Whole { name: name.to_owned(), length, digest: digest::Context::new(&digest::SHA256), piece: Vec::new(), from: 0 }
+impl SequentialReader {
+    fn new(name: &str, length: u64) -> SequentialReader {
+        SequentialReader { name: name.to_owned(), length, digest: digest::Context::new(&digest::SHA256), piece: Vec::new(), from: 0 }
     }
 
     /// Call it in the order of the offsets.
@@ -167,13 +172,13 @@ impl Whole {
         if digest.is_some_and(|digest| blob.is(&digest)) { Ok(()) } else { Err(damaged(&self.name, "a blob in it was changed")) }
     }
 
-    fn finish(mut self, place: &mut dyn Place) -> Result<(), Error> {
+    fn finish(mut self, place: &mut dyn RepositoryStorage) -> Result<(), Error> {
         self.read(place, self.length..self.length)?;
         let is_sound = id_of(&self.name).is_some_and(|id| id.0 == self.digest.finish().as_ref());
         if is_sound { Ok(()) } else { Err(damaged(&self.name, "its content does not match its name")) }
     }
 
-    fn read(&mut self, place: &mut dyn Place, part: Range<u64>) -> Result<Vec<u8>, Error> {
+    fn read(&mut self, place: &mut dyn RepositoryStorage, part: Range<u64>) -> Result<Vec<u8>, Error> {
         let mut bytes = Vec::with_capacity((part.end - part.start) as usize);
         loop {
             let end = self.from + self.piece.len() as u64;
@@ -197,7 +202,7 @@ impl Whole {
 }
 
 /// The names and lengths of the packs whose ids begin with one of these bytes, and perhaps of others.
-pub(crate) fn packs_in(place: &mut dyn Place, folders: &[u8]) -> Result<Vec<(String, u64)>, Error> {
+pub(crate) fn packs_in(place: &mut dyn RepositoryStorage, folders: &[u8]) -> Result<Vec<(String, u64)>, Error> {
     // One long list is cheaper than many short ones. A keeper with an older release cannot make it.
     let mut packs = if folders.len() > 4 { place.list("data").unwrap_or_default() } else { Vec::new() };
     if packs.is_empty() {

@@ -3,7 +3,7 @@
 use crate::{
     Error,
     format::Id,
-    pieces::{Fingerprints, Piece},
+    pieces::{FilePiece, Fingerprints},
 };
 use fastcdc::v2020::{Normalization, cut_gear, get_gear_with_seed, select_masks};
 use std::{borrow::Cow, fs::File, io, ops::Range, os::unix::fs::FileExt};
@@ -33,7 +33,7 @@ impl Chunker {
 
     /// Chooses the average chunk length for a file. `old` is the file's content in the last copy. `is_changed` says whether the content has
     /// changed since that copy. `chunks` is the number of chunks in the repository.
-    pub(crate) fn average(file: &File, old: Option<&[Piece]>, is_changed: bool, chunks: usize) -> io::Result<usize> {
+    pub(crate) fn average(file: &File, old: Option<&[FilePiece]>, is_changed: bool, chunks: usize) -> io::Result<usize> {
         let bytes = file.metadata()?.len();
         if let Some(average) = old.and_then(Chunker::old_average)
             // Keep the old chunk length, because with a different length the whole file would be stored again.
@@ -54,9 +54,9 @@ impl Chunker {
 
     /// Estimates which average chunk length was used for this file in the last copy. Returns `None` if the file is too short for an
     /// estimate.
-    fn old_average(old: &[Piece]) -> Option<usize> {
-        let chunks = old.iter().filter(|piece| matches!(piece, Piece::Chunk { .. }));
-        let data: u64 = chunks.clone().map(Piece::length).sum();
+    fn old_average(old: &[FilePiece]) -> Option<usize> {
+        let chunks = old.iter().filter(|piece| matches!(piece, FilePiece::Chunk { .. }));
+        let data: u64 = chunks.clone().map(FilePiece::length).sum();
         let length = data.checked_div(chunks.count() as u64)?;
         // No chunk is shorter than half of the average, except the last one.
         let nearest = [SMALL, MEDIUM].into_iter().find(|average| length < 2 * *average as u64).unwrap_or(LARGE);
@@ -68,13 +68,13 @@ impl Chunker {
         &mut self,
         file: &File,
         average: usize,
-        pieces: &[Piece],
+        pieces: &[FilePiece],
         store: &mut dyn FnMut(&[u8]) -> Result<Id, Error>,
         failed: &dyn Fn(io::Error) -> Error,
-    ) -> Result<Vec<Piece>, Error> {
+    ) -> Result<Vec<FilePiece>, Error> {
         let mut content = Vec::new();
         for piece in pieces {
-            let Piece::Unread { from, to } = *piece else {
+            let FilePiece::Unread { from, to } = *piece else {
                 content.push(*piece);
                 continue;
             };
@@ -91,7 +91,7 @@ impl Chunker {
         file: &File,
         average: usize,
         Range { start: mut position, end }: Range<u64>,
-        content: &mut Vec<Piece>,
+        content: &mut Vec<FilePiece>,
         store: &mut dyn FnMut(&[u8]) -> Result<Id, Error>,
         failed: &dyn Fn(io::Error) -> Error,
     ) -> Result<bool, Error> {
@@ -116,7 +116,7 @@ impl Chunker {
                 let (gear, gear_ls) = &self.gear;
                 let (_, length) = cut_gear(rest, average / 2, average, longest, mask_s, mask_l, mask_s << 1, mask_l << 1, gear, gear_ls);
                 let Id(id) = store(&rest[..length])?;
-                content.push(Piece::Chunk { id, length: length as u32, fingerprint: Some(self.fingerprints.of(&mut rest[..length])) });
+                content.push(FilePiece::Chunk { id, length: length as u32, fingerprint: Some(self.fingerprints.of(&mut rest[..length])) });
                 start += length;
             }
             if is_end {
@@ -159,8 +159,8 @@ mod tests {
         let (mut chunker, size) = (Chunker::new(5), file.metadata().expect("a file").len());
         let unread = chunker.fingerprints.compare(file, size, &[], &mut || ()).expect("the file can be read");
         let pieces = chunker.read(file, average, &unread, &mut store, &failed).expect("the file can be read");
-        let bytes = |piece: &Piece| match piece {
-            Piece::Chunk { id, .. } => stored[&Id(*id)].clone(),
+        let bytes = |piece: &FilePiece| match piece {
+            FilePiece::Chunk { id, .. } => stored[&Id(*id)].clone(),
             _ => vec![0; piece.length() as usize],
         };
         let content: Vec<_> = pieces.iter().map(bytes).collect();
@@ -218,8 +218,8 @@ mod tests {
         assert_eq!(average(1, Some((1, 1000)), false, 0), LARGE);
     }
 
-    fn content(size: u64, chunks: u64) -> Vec<Piece> {
-        vec![Piece::Chunk { id: [1; 32], length: (size / chunks) as u32, fingerprint: None }; chunks as usize]
+    fn content(size: u64, chunks: u64) -> Vec<FilePiece> {
+        vec![FilePiece::Chunk { id: [1; 32], length: (size / chunks) as u32, fingerprint: None }; chunks as usize]
     }
 
     #[test]

@@ -1,17 +1,17 @@
 //! Makes a copy. Most of the data is read while the services run, and the rest is held while they are paused.
 
 use crate::{
-    Copied, Error, Options, Place, Secret,
+    CopyOptions, CopySummary, Error, RepositorySecret, RepositoryStorage,
     chunks::Chunker,
-    draft::{Draft, Writer},
-    finish::{Counts, Finish},
+    draft::{Draft, DraftWriter},
+    finish::{FileCounts, SnapshotFinisher},
     format::{SnapshotFile, Time},
     packs::Packs,
     parent,
-    pause::{Held, Pause, Switch},
+    pause::{HeldChanges, Pause, PauseControl},
     repository::Repository,
     spool::Spool,
-    walk::{Top, Walk},
+    walk::{SourceFolder, Walk},
 };
 use rustix::{
     fd::AsFd,
@@ -41,12 +41,12 @@ const FLUSHES_MAX: u32 = 5;
 /// # Errors
 /// No snapshot is left after an error. If the services could not be resumed in time, that is the error that is returned.
 pub fn copy(
-    place: &mut dyn Place,
-    secret: &Secret,
+    place: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
     folders: &[(&str, &Path)],
-    options: &Options,
+    options: &CopyOptions,
     pause: &mut dyn FnMut(bool) -> io::Result<()>,
-) -> Result<Copied, Error> {
+) -> Result<CopySummary, Error> {
     let mut tops = folders.iter().map(|(name, path)| top(name, path)).collect::<Result<Vec<_>, _>>()?;
     tops.sort_unstable_by_key(|top| top.name);
     let paths: Vec<String> = tops.iter().map(|top| format!("/{}", top.name)).collect();
@@ -58,7 +58,7 @@ pub fn copy(
     let parent = parent::find(&mut repository, options.parent.as_deref(), &paths)?;
     let origins = tops.iter().map(parent::origin).collect::<Result<Vec<_>, _>>()?;
     let spool = Spool::new(options);
-    let (mut draft, mut since) = (Writer::new(spool)?, Time::default());
+    let (mut draft, mut since) = (DraftWriter::new(spool)?, Time::default());
     if let Some((_, parent)) = &parent {
         parent::import(&mut repository, &parent.tree, 0, &mut draft)?;
         // Inodes and timestamps of other folders, or from another clock, say nothing about these files.
@@ -67,7 +67,7 @@ pub fn copy(
         }
     }
     let (packs, chunker) = (Packs::new(spool, secret.key())?, Chunker::new(secret.chunk_seed()));
-    let held = Held::new(spool, tops.iter().map(|top| top.folder.as_fd()))?;
+    let held = HeldChanges::new(spool, tops.iter().map(|top| top.folder.as_fd()))?;
     let mut copy = Copy { repository, packs, chunker, held, options, tops, draft: draft.finish()?, since };
     copy.read_running()?;
     let paused = if options.pause_max.is_zero() { Duration::ZERO } else { copy.read_paused(pause)? };
@@ -75,34 +75,41 @@ pub fn copy(
     let Copy { mut repository, mut packs, chunker, held, draft, since, .. } = copy;
     let is_cloned = held.is_cloned;
     packs.upload(repository.place)?;
-    let mut finish =
-        Finish { repository: &mut repository, packs: &mut packs, chunker, held, draft, zeros: None, counts: Counts::default() };
+    let mut finish = SnapshotFinisher {
+        repository: &mut repository,
+        packs: &mut packs,
+        chunker,
+        held,
+        draft,
+        zeros: None,
+        counts: FileCounts::default(),
+    };
     let tree = finish.tree(0, Path::new(""))?;
-    let Counts { files, bytes, skipped } = finish.counts;
+    let FileCounts { files, bytes, skipped } = finish.counts;
     drop(finish);
     packs.flush(&mut repository)?;
     let (hostname, tags) = (options.host.clone(), options.tags.clone());
     let snapshot = SnapshotFile { time: since, parent: parent.map(|(id, _)| id), tree, paths, hostname, tags, origins };
     let snapshot = packs.write(repository.place, "snapshots", &snapshot)?.to_string();
-    Ok(Copied { snapshot, files, bytes, new_bytes: packs.new_bytes, skipped, paused, is_cloned })
+    Ok(CopySummary { snapshot, files, bytes, new_bytes: packs.new_bytes, skipped, paused, is_cloned })
 }
 
-fn top<'a>(name: &'a str, path: &'a Path) -> Result<Top<'a>, Error> {
+fn top<'a>(name: &'a str, path: &'a Path) -> Result<SourceFolder<'a>, Error> {
     let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
     if name.is_empty() || name.starts_with('.') || name.contains(|letter: char| matches!(letter, '/' | '\\' | '"') || letter.is_control()) {
         return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, format!("`{name}` is not a valid name for a folder in a copy"))));
     }
     let folder = open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).map_err(|error| failed(error.into()))?;
-    Ok(Top { name, path, folder })
+    Ok(SourceFolder { name, path, folder })
 }
 
 struct Copy<'a> {
     repository: Repository<'a>,
     packs: Packs<'a>,
-    held: Held<'a>,
+    held: HeldChanges<'a>,
     chunker: Chunker,
-    options: &'a Options,
-    tops: Vec<Top<'a>>,
+    options: &'a CopyOptions,
+    tops: Vec<SourceFolder<'a>>,
     /// What the last pass has found, or else the previous copy.
     draft: Draft<'a>,
     /// When the last pass began.
@@ -128,7 +135,7 @@ impl<'a> Copy<'a> {
     }
 
     /// Pauses the services and holds what has changed since the last pass. Does not use the network.
-    fn read_paused(&mut self, switch: Switch<'a>) -> Result<Duration, Error> {
+    fn read_paused(&mut self, switch: PauseControl<'a>) -> Result<Duration, Error> {
         // A clone waits until the file's dirty pages are on the disk, so write most of them while the services still run.
         for _ in 0..FLUSHES_MAX {
             if !self.held.is_cloned || self.flush()? < QUICK_FLUSH {
@@ -149,9 +156,9 @@ impl<'a> Copy<'a> {
         Ok(started.elapsed())
     }
 
-    fn pass(&mut self, is_first: bool, mut pause: Option<&mut Pause<'a>>) -> Result<Writer<'a>, Error> {
+    fn pass(&mut self, is_first: bool, mut pause: Option<&mut Pause<'a>>) -> Result<DraftWriter<'a>, Error> {
         let Copy { repository, packs, chunker, held, options, tops, draft: old, since } = self;
-        let mut new = Writer::new(Spool::new(options))?;
+        let mut new = DraftWriter::new(Spool::new(options))?;
         for top in tops {
             let (skip, since, pause) = (&options.skip, *since, pause.as_deref_mut());
             Walk { repository, packs, chunker, held, skip, old, new: &mut new, since, is_first, pause, top, path: Vec::new() }.run()?;

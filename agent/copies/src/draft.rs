@@ -6,7 +6,7 @@
 use crate::{
     Error,
     format::{Attribute, NodeKind},
-    pieces::Piece,
+    pieces::FilePiece,
     spool::Spool,
 };
 use std::{
@@ -19,11 +19,11 @@ const BUFFER_BYTES: usize = 64 << 10;
 const KINDS: [NodeKind; 5] = [NodeKind::File, NodeKind::Dir, NodeKind::Symlink, NodeKind::Fifo, NodeKind::Other];
 
 /// A file, a folder or a link.
-pub(crate) struct Entry {
+pub(crate) struct DraftEntry {
     /// 0 for the top folder of a volume.
     pub depth: usize,
     pub name: Vec<u8>,
-    pub about: About,
+    pub about: FileMetadata,
     /// The target of a symbolic link.
     pub target: Vec<u8>,
     pub attributes: Vec<Attribute>,
@@ -31,12 +31,12 @@ pub(crate) struct Entry {
     pub average: usize,
     /// The file was cloned in the pause, and `pieces` is still its earlier content.
     pub is_cloned: bool,
-    pub pieces: Vec<Piece>,
+    pub pieces: Vec<FilePiece>,
 }
 
 /// What stat(2) says about an entry. Times are in nanoseconds since 1970.
 #[derive(Clone, Copy)]
-pub(crate) struct About {
+pub(crate) struct FileMetadata {
     pub kind: NodeKind,
     pub mode: u32,
     pub uid: u32,
@@ -50,28 +50,28 @@ pub(crate) struct About {
     pub size: u64,
 }
 
-impl Entry {
-    pub(crate) fn new(depth: usize, name: Vec<u8>, about: About) -> Entry {
-        Entry { depth, name, about, target: Vec::new(), attributes: Vec::new(), average: 0, is_cloned: false, pieces: Vec::new() }
+impl DraftEntry {
+    pub(crate) fn new(depth: usize, name: Vec<u8>, about: FileMetadata) -> DraftEntry {
+        DraftEntry { depth, name, about, target: Vec::new(), attributes: Vec::new(), average: 0, is_cloned: false, pieces: Vec::new() }
     }
 }
 
-pub(crate) struct Writer<'a> {
+pub(crate) struct DraftWriter<'a> {
     spool: Spool<'a>,
     file: BufWriter<File>,
 }
 
-impl<'a> Writer<'a> {
-    pub(crate) fn new(spool: Spool<'a>) -> Result<Writer<'a>, Error> {
-        Ok(Writer { spool, file: BufWriter::with_capacity(BUFFER_BYTES, spool.file()?) })
+impl<'a> DraftWriter<'a> {
+    pub(crate) fn new(spool: Spool<'a>) -> Result<DraftWriter<'a>, Error> {
+        Ok(DraftWriter { spool, file: BufWriter::with_capacity(BUFFER_BYTES, spool.file()?) })
     }
 
-    pub(crate) fn add(&mut self, entry: &Entry) -> Result<(), Error> {
+    pub(crate) fn add(&mut self, entry: &DraftEntry) -> Result<(), Error> {
         self.entry(entry).map_err(|error| self.spool.failed(error))
     }
 
     pub(crate) fn finish(self) -> Result<Draft<'a>, Error> {
-        let Writer { spool, file } = self;
+        let DraftWriter { spool, file } = self;
         let mut file = file.into_inner().map_err(|error| spool.failed(error.into()))?;
         file.rewind().map_err(|error| spool.failed(error))?;
         let mut draft = Draft { spool, file: BufReader::with_capacity(BUFFER_BYTES, file), next: None };
@@ -79,8 +79,8 @@ impl<'a> Writer<'a> {
         Ok(draft)
     }
 
-    fn entry(&mut self, entry: &Entry) -> io::Result<()> {
-        let About { kind, mode, uid, gid, mtime, ctime, inode, device, links, size } = entry.about;
+    fn entry(&mut self, entry: &DraftEntry) -> io::Result<()> {
+        let FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, size } = entry.about;
         self.numbers([kind as u64, mode.into(), uid.into(), gid.into(), inode, device, links, size])?;
         self.file.write_all([mtime, ctime].map(i128::to_le_bytes).as_flattened())?;
         self.numbers([entry.depth, entry.average, entry.is_cloned.into(), entry.pieces.len()].map(|number| number as u64))?;
@@ -90,9 +90,9 @@ impl<'a> Writer<'a> {
             self.file.write_all(bytes)?;
         }
         entry.pieces.iter().try_for_each(|piece| match *piece {
-            Piece::Zeros(count) => self.numbers([0, count, 0]),
-            Piece::Unread { from, to } => self.numbers([1, from, to]),
-            Piece::Chunk { id, length, fingerprint } => {
+            FilePiece::Zeros(count) => self.numbers([0, count, 0]),
+            FilePiece::Unread { from, to } => self.numbers([1, from, to]),
+            FilePiece::Chunk { id, length, fingerprint } => {
                 self.numbers([2, length.into(), fingerprint.is_some().into()])?;
                 self.file.write_all(&id)?;
                 fingerprint.map_or(Ok(()), |fingerprint| self.file.write_all(&fingerprint))
@@ -108,12 +108,12 @@ impl<'a> Writer<'a> {
 pub(crate) struct Draft<'a> {
     spool: Spool<'a>,
     file: BufReader<File>,
-    next: Option<Entry>,
+    next: Option<DraftEntry>,
 }
 
 impl Draft<'_> {
     /// Returns the next entry of the current folder, whose entries have this depth. Skips what is left of its subfolders.
-    pub(crate) fn next(&mut self, depth: usize) -> Result<Option<Entry>, Error> {
+    pub(crate) fn next(&mut self, depth: usize) -> Result<Option<DraftEntry>, Error> {
         while self.next.as_ref().is_some_and(|next| next.depth > depth) {
             self.advance()?;
         }
@@ -121,39 +121,39 @@ impl Draft<'_> {
     }
 
     /// Returns the entry of the current folder that has this name. The caller must ask for names in sorted order.
-    pub(crate) fn find(&mut self, depth: usize, name: &[u8]) -> Result<Option<Entry>, Error> {
+    pub(crate) fn find(&mut self, depth: usize, name: &[u8]) -> Result<Option<DraftEntry>, Error> {
         while self.next.as_ref().is_some_and(|next| next.depth > depth || next.depth == depth && *next.name < *name) {
             self.advance()?;
         }
         if self.next.as_ref().is_some_and(|next| next.depth == depth && next.name == name) { self.advance() } else { Ok(None) }
     }
 
-    fn advance(&mut self) -> Result<Option<Entry>, Error> {
+    fn advance(&mut self) -> Result<Option<DraftEntry>, Error> {
         let next = self.entry().map_err(|error| self.spool.failed(error))?;
         Ok(std::mem::replace(&mut self.next, next))
     }
 
-    fn entry(&mut self) -> io::Result<Option<Entry>> {
+    fn entry(&mut self) -> io::Result<Option<DraftEntry>> {
         if self.file.fill_buf()?.is_empty() {
             return Ok(None);
         }
         let [kind, mode, uid, gid, inode, device, links, size] = self.numbers()?;
         let (kind, [mode, uid, gid]) = (KINDS[kind as usize], [mode, uid, gid].map(|number| number as u32));
         let [mtime, ctime] = [self.array()?, self.array()?].map(i128::from_le_bytes);
-        let about = About { kind, mode, uid, gid, mtime, ctime, inode, device, links, size };
+        let about = FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, size };
         let [depth, average, is_cloned, pieces] = self.numbers()?.map(|number| number as usize);
         let [name, target, attributes] = [self.bytes()?, self.bytes()?, self.bytes()?];
         let attributes = if attributes.is_empty() { Vec::new() } else { serde_json::from_slice(&attributes)? };
         let pieces = (0..pieces).map(|_| self.piece()).collect::<io::Result<_>>()?;
-        Ok(Some(Entry { depth, name, about, target, attributes, average, is_cloned: is_cloned == 1, pieces }))
+        Ok(Some(DraftEntry { depth, name, about, target, attributes, average, is_cloned: is_cloned == 1, pieces }))
     }
 
-    fn piece(&mut self) -> io::Result<Piece> {
+    fn piece(&mut self) -> io::Result<FilePiece> {
         Ok(match self.numbers()? {
-            [0, count, _] => Piece::Zeros(count),
-            [1, from, to] => Piece::Unread { from, to },
-            [_, length, 0] => Piece::Chunk { id: self.array()?, length: length as u32, fingerprint: None },
-            [_, length, _] => Piece::Chunk { id: self.array()?, length: length as u32, fingerprint: Some(self.array()?) },
+            [0, count, _] => FilePiece::Zeros(count),
+            [1, from, to] => FilePiece::Unread { from, to },
+            [_, length, 0] => FilePiece::Chunk { id: self.array()?, length: length as u32, fingerprint: None },
+            [_, length, _] => FilePiece::Chunk { id: self.array()?, length: length as u32, fingerprint: Some(self.array()?) },
         })
     }
 

@@ -3,39 +3,39 @@
 use crate::{
     Error,
     chunks::Chunker,
-    draft::{About, Draft, Entry},
+    draft::{Draft, DraftEntry, FileMetadata},
     format::{Base64, BlobKind, Id, Node, NodeKind, Time, go_mode, quote},
     packs::Packs,
-    pause::Held,
-    pieces::{Piece, ZEROS},
+    pause::HeldChanges,
+    pieces::{FilePiece, ZEROS},
     repository::Repository,
-    tree::{self, Builder, CHUNKS_MAX},
+    tree::{self, CHUNKS_MAX, TreeBuilder},
 };
 use std::{ffi::OsStr, iter, os::unix::ffi::OsStrExt, path::Path};
 
-pub(crate) struct Finish<'r, 'p> {
+pub(crate) struct SnapshotFinisher<'r, 'p> {
     pub repository: &'r mut Repository<'p>,
     pub packs: &'r mut Packs<'p>,
     pub chunker: Chunker,
-    pub held: Held<'p>,
+    pub held: HeldChanges<'p>,
     pub draft: Draft<'p>,
     /// The chunk of zeros, once it is stored.
     pub zeros: Option<Id>,
-    pub counts: Counts,
+    pub counts: FileCounts,
 }
 
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Counts {
+pub(crate) struct FileCounts {
     pub files: u64,
     pub bytes: u64,
     pub skipped: u64,
 }
 
-impl Finish<'_, '_> {
+impl SnapshotFinisher<'_, '_> {
     /// Stores the folder whose entries come next in the draft. `path`: its path in the snapshot, for error messages.
     pub(crate) fn tree(&mut self, depth: usize, path: &Path) -> Result<Id, Error> {
         let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
-        let mut tree = Builder::new();
+        let mut tree = TreeBuilder::new();
         while let Some(entry) = self.draft.next(depth)? {
             let (mut node, path) = (node(&entry), path.join(OsStr::from_bytes(&entry.name)));
             match node.kind {
@@ -54,7 +54,7 @@ impl Finish<'_, '_> {
         self.packs.store_tree(self.repository, tree.finish().map_err(failed)?)
     }
 
-    fn content(&mut self, entry: Entry, node: &mut Node, path: &Path) -> Result<(), Error> {
+    fn content(&mut self, entry: DraftEntry, node: &mut Node, path: &Path) -> Result<(), Error> {
         let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
         // Services can make sparse files of any length.
         if entry.about.size / ZEROS > CHUNKS_MAX {
@@ -66,19 +66,19 @@ impl Finish<'_, '_> {
             let clone = self.held.clones.pop_front().expect("each cloned entry has its clone");
             pieces = self.chunker.fingerprints.compare(&clone, entry.about.size, &pieces, &mut || ()).map_err(failed)?;
             pieces = self.chunker.read(&clone, entry.average, &pieces, &mut store, &failed)?;
-        } else if pieces.iter().any(|piece| matches!(piece, Piece::Unread { .. })) {
+        } else if pieces.iter().any(|piece| matches!(piece, FilePiece::Unread { .. })) {
             pieces = self.chunker.read(&self.held.aside, entry.average, &pieces, &mut store, &failed)?;
         }
         let content = node.content.insert(Vec::new());
         for piece in pieces {
             node.size += piece.length();
             match piece {
-                Piece::Chunk { id, .. } => content.push(Id(id)),
-                Piece::Zeros(count) => {
+                FilePiece::Chunk { id, .. } => content.push(Id(id)),
+                FilePiece::Zeros(count) => {
                     let zeros = self.zeros.map_or_else(|| store(&vec![0; ZEROS as usize]), Ok)?;
                     content.extend(iter::repeat_n(*self.zeros.insert(zeros), count as usize));
                 }
-                Piece::Unread { .. } => unreachable!("all pieces were just read"),
+                FilePiece::Unread { .. } => unreachable!("all pieces were just read"),
             }
         }
         Ok(())
@@ -86,8 +86,8 @@ impl Finish<'_, '_> {
 }
 
 /// The node for an entry, without its content.
-fn node(entry: &Entry) -> Node {
-    let About { kind, mode, uid, gid, mtime, ctime, inode, device, links, .. } = entry.about;
+fn node(entry: &DraftEntry) -> Node {
+    let FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, .. } = entry.about;
     let has_links = kind == NodeKind::File && links > 1;
     Node {
         name: quote(&entry.name),

@@ -2,7 +2,7 @@
 //!
 //! A copy must be readable without Disco, because Disco itself may be broken when the copy is needed. So the repository has the format of
 //! [restic](https://restic.readthedocs.io/en/stable/100_references.html) (version 2), and `restic` can list, check and restore it with the
-//! password [`Secret::password`]. Disco does not run restic itself, because restic needs ten times as much memory as this crate and cannot
+//! password [`RepositorySecret::password`]. Disco does not run restic itself, because restic needs ten times as much memory as this crate and cannot
 //! pause services.
 //!
 //! A repository holds the copies of one volume, or of several volumes that are copied together. The caller must ensure that only one
@@ -48,23 +48,23 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-pub use check::{Share, check, read_back};
+pub use check::{CheckSample, check, read_back};
 pub use copy::copy;
 pub use error::Error;
-pub use place::{Folder, Place, is_name};
-pub use prune::{Expired, prune};
-pub use restore::{Unfinished, restore};
+pub use place::{FolderStorage, RepositoryStorage, is_name};
+pub use prune::{ExpiredSnapshots, prune};
+pub use restore::{UnfinishedRestore, restore};
 
-/// The maximum number of bytes that [`Place::get`] returns.
+/// The maximum number of bytes that [`RepositoryStorage::get`] returns.
 pub const GET_BYTES_MAX: u64 = 32 << 20;
 
 /// The secret of a repository: 32 random bytes. It gives read and write access to all copies in the repository.
 #[derive(Clone)]
-pub struct Secret(pub [u8; 32]);
+pub struct RepositorySecret(pub [u8; 32]);
 
 /// How to make a copy.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct CopyOptions {
     /// A folder on a local disk for data that is waiting to be uploaded. The files in it have no names, so nothing remains after a crash.
     pub spool: PathBuf,
     /// The maximum number of bytes that may wait in `spool` as they were read. As many again may wait compressed. If it is below 32 MiB,
@@ -87,7 +87,7 @@ pub struct Options {
 
 /// A finished copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Copied {
+pub struct CopySummary {
     /// The id of the snapshot, 64 hexadecimal digits.
     pub snapshot: String,
     /// Number of files, not counting folders.
@@ -106,7 +106,7 @@ pub struct Copied {
 
 /// What a restore wrote.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// Number of files, not counting folders.
     pub files: u64,
     /// Their total size. A file with several hard links counts once for each link.
@@ -117,7 +117,7 @@ pub struct Restored {
 
 /// What [`check`] read and verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckSummary {
     /// Number of files, not counting folders.
     pub files: u64,
     /// Bytes read from the repository.
@@ -143,7 +143,7 @@ pub struct Snapshot {
 ///
 /// # Errors
 /// An operation on `place` failed, or `place` already holds a repository that is damaged or has a different secret.
-pub fn create(place: &mut dyn Place, secret: &Secret) -> Result<(), Error> {
+pub fn create(place: &mut dyn RepositoryStorage, secret: &RepositorySecret) -> Result<(), Error> {
     let exists = match place.get("config", 0, 0) {
         Ok(_) => true,
         Err(error) if error.kind() == io::ErrorKind::NotFound => false,
@@ -170,7 +170,7 @@ pub fn create(place: &mut dyn Place, secret: &Secret) -> Result<(), Error> {
 ///
 /// # Errors
 /// An operation on `place` failed, or a file is damaged.
-pub fn snapshots(place: &mut dyn Place, secret: &Secret) -> Result<Vec<Snapshot>, Error> {
+pub fn snapshots(place: &mut dyn RepositoryStorage, secret: &RepositorySecret) -> Result<Vec<Snapshot>, Error> {
     let snapshots = Repository::open(place, secret)?.snapshots()?;
     let public = |(id, file): (Id, format::SnapshotFile)| Snapshot {
         id: id.to_string(),

@@ -4,14 +4,14 @@
 //! While services are paused, finished packs stay on this machine, because a slow upload would prolong the pause.
 
 use crate::{
-    Error, Place,
+    Error, RepositoryStorage,
     format::{BlobKind, Id, IndexBlob, IndexFile, IndexPack},
     index::Index,
     merge,
     repository::{Repository, pack_name, place_error},
     seal::{Key, NONCE_BYTES, sha256},
     spool::Spool,
-    tree::Built,
+    tree::BuiltTree,
 };
 use ring::digest;
 use serde::Serialize;
@@ -64,11 +64,11 @@ impl<'a> Packs<'a> {
         self.upload(repository.place).map(|()| id)
     }
 
-    pub(crate) fn store_tree(&mut self, repository: &mut Repository<'_>, tree: Built) -> Result<Id, Error> {
+    pub(crate) fn store_tree(&mut self, repository: &mut Repository<'_>, tree: BuiltTree) -> Result<Id, Error> {
         match tree {
-            Built::Plain(json) => self.store(repository, BlobKind::Tree, &json),
-            Built::Compressed { id, .. } if repository.index.has(&id) => Ok(id),
-            Built::Compressed { id, plain_length, mut bytes } => {
+            BuiltTree::Plain(json) => self.store(repository, BlobKind::Tree, &json),
+            BuiltTree::Compressed { id, .. } if repository.index.has(&id) => Ok(id),
+            BuiltTree::Compressed { id, plain_length, mut bytes } => {
                 bytes.splice(..0, [0; NONCE_BYTES]);
                 let usual = std::mem::replace(&mut self.buffer, bytes);
                 self.append(BlobKind::Tree, id, plain_length)?;
@@ -95,14 +95,14 @@ impl<'a> Packs<'a> {
     }
 
     /// Stores a blob whose present pack is to be deleted.
-    pub(crate) fn store_again(&mut self, place: &mut dyn Place, kind: BlobKind, id: Id, bytes: &[u8]) -> Result<(), Error> {
+    pub(crate) fn store_again(&mut self, place: &mut dyn RepositoryStorage, kind: BlobKind, id: Id, bytes: &[u8]) -> Result<(), Error> {
         let plain = self.fill_buffer(bytes).map_err(self.spool_error())?;
         self.append(kind, id, plain)?;
         self.upload(place)
     }
 
     /// Uploads all remaining packs, and lists them in an index file together with `others`.
-    pub(crate) fn flush_with(&mut self, place: &mut dyn Place, others: Vec<IndexPack>) -> Result<(), Error> {
+    pub(crate) fn flush_with(&mut self, place: &mut dyn RepositoryStorage, others: Vec<IndexPack>) -> Result<(), Error> {
         self.finish(false)?;
         self.finish(true)?;
         self.upload(place)?;
@@ -151,7 +151,7 @@ impl<'a> Packs<'a> {
     }
 
     /// Uploads the finished packs to the repository. Also writes an index file if one is due.
-    pub(crate) fn upload(&mut self, place: &mut dyn Place) -> Result<(), Error> {
+    pub(crate) fn upload(&mut self, place: &mut dyn RepositoryStorage) -> Result<(), Error> {
         for (mut file, length, pack) in self.waiting.drain(..) {
             let name = pack_name(&pack.id);
             place.put(&name, length, &mut file).map_err(place_error("write", &name))?;
@@ -173,13 +173,13 @@ impl<'a> Packs<'a> {
         self.list(repository.place)
     }
 
-    fn list(&mut self, place: &mut dyn Place) -> Result<(), Error> {
+    fn list(&mut self, place: &mut dyn RepositoryStorage) -> Result<(), Error> {
         let index = std::mem::take(&mut self.unlisted);
         if index.packs.is_empty() { Ok(()) } else { self.write(place, "index", &index).map(drop) }
     }
 
     /// Writes a file that is not a pack: an index or a snapshot.
-    pub(crate) fn write(&mut self, place: &mut dyn Place, folder: &str, content: &impl Serialize) -> Result<Id, Error> {
+    pub(crate) fn write(&mut self, place: &mut dyn RepositoryStorage, folder: &str, content: &impl Serialize) -> Result<Id, Error> {
         let compress = || {
             // A first byte of 2 means that the rest is compressed.
             let mut json = BufWriter::new(zstd::Encoder::new([&[0; NONCE_BYTES][..], &[2]].concat(), 1)?);

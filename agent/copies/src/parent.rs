@@ -2,12 +2,12 @@
 
 use crate::{
     Error,
-    draft::{About, Entry, Writer},
+    draft::{DraftEntry, DraftWriter, FileMetadata},
     format::{Id, Node, SnapshotFile, unix_mode, unquote},
-    pieces::{Piece, ZEROS},
+    pieces::{FilePiece, ZEROS},
     repository::{Repository, damaged},
     seal::sha256,
-    walk::{DEPTH_MAX, Top},
+    walk::{DEPTH_MAX, SourceFolder},
 };
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use std::sync::LazyLock;
@@ -33,22 +33,22 @@ pub(crate) fn find(repository: &mut Repository<'_>, named: Option<&str>, paths: 
 }
 
 /// Tells a folder from others that take its place, for example after a restore: its inode, and when that was created.
-pub(crate) fn origin(top: &Top<'_>) -> Result<String, Error> {
+pub(crate) fn origin(top: &SourceFolder<'_>) -> Result<String, Error> {
     let about = statx(&top.folder, "", AtFlags::EMPTY_PATH, StatxFlags::INO | StatxFlags::BTIME);
     let about = about.map_err(|error| top.failed(b"", error.into()))?;
     Ok(format!("{}@{}.{:09}", about.stx_ino, about.stx_btime.tv_sec, about.stx_btime.tv_nsec))
 }
 
 /// Adds the nodes of a tree, and all below them, to the draft.
-pub(crate) fn import(repository: &mut Repository<'_>, tree: &Id, depth: usize, draft: &mut Writer<'_>) -> Result<(), Error> {
+pub(crate) fn import(repository: &mut Repository<'_>, tree: &Id, depth: usize, draft: &mut DraftWriter<'_>) -> Result<(), Error> {
     for node in repository.nodes(tree)? {
         let node = node?;
         let name = unquote(&node.name).ok_or_else(|| damaged(&format!("tree {tree}"), "it contains an invalid file name"))?;
         // If an index file was lost, the files that it has listed count as new.
         let Some(pieces) = pieces(repository, &node) else { continue };
         let Node { kind, mode, uid, gid, mtime, ctime, inode, device_id: device, links, size, .. } = node;
-        let about = About { kind, mode: unix_mode(mode), uid, gid, mtime: mtime.0, ctime: ctime.0, inode, device, links, size };
-        draft.add(&Entry { attributes: node.extended_attributes, pieces, ..Entry::new(depth, name, about) })?;
+        let about = FileMetadata { kind, mode: unix_mode(mode), uid, gid, mtime: mtime.0, ctime: ctime.0, inode, device, links, size };
+        draft.add(&DraftEntry { attributes: node.extended_attributes, pieces, ..DraftEntry::new(depth, name, about) })?;
         if let Some(tree) = node.subtree.filter(|_| depth <= DEPTH_MAX) {
             import(repository, &tree, depth + 1, draft)?;
         }
@@ -56,15 +56,15 @@ pub(crate) fn import(repository: &mut Repository<'_>, tree: &Id, depth: usize, d
     Ok(())
 }
 
-fn pieces(repository: &Repository<'_>, node: &Node) -> Option<Vec<Piece>> {
+fn pieces(repository: &Repository<'_>, node: &Node) -> Option<Vec<FilePiece>> {
     let mut pieces = Vec::new();
     for id in node.content.iter().flatten() {
         match (*id == *ZEROS_ID, pieces.last_mut()) {
-            (true, Some(Piece::Zeros(count))) => *count += 1,
-            (true, _) => pieces.push(Piece::Zeros(1)),
+            (true, Some(FilePiece::Zeros(count))) => *count += 1,
+            (true, _) => pieces.push(FilePiece::Zeros(1)),
             (false, _) => {
                 let (_, blob) = repository.index.at(repository.index.position(id)?)?;
-                pieces.push(Piece::Chunk { id: id.0, length: blob.plain_length() as u32, fingerprint: None });
+                pieces.push(FilePiece::Chunk { id: id.0, length: blob.plain_length() as u32, fingerprint: None });
             }
         }
     }

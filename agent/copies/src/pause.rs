@@ -6,7 +6,7 @@
 //! A clone takes time for each extent of the file, and what the services overwrite while a clone exists becomes new extents. So each clone
 //! is closed as soon as it is read.
 
-use crate::{Error, pieces::Piece, spool::Spool};
+use crate::{Error, pieces::FilePiece, spool::Spool};
 use rustix::{
     fd::BorrowedFd,
     fs::{Mode, OFlags, fstatvfs, ioctl_ficlone, openat},
@@ -28,18 +28,18 @@ const ROOM_ENOUGH: u64 = 4 << 30;
 const OTHER_DESCRIPTORS: u64 = 512;
 const BUFFER_BYTES: u64 = 128 << 10;
 
-pub(crate) type Switch<'a> = &'a mut dyn FnMut(bool) -> io::Result<()>;
+pub(crate) type PauseControl<'a> = &'a mut dyn FnMut(bool) -> io::Result<()>;
 
 /// The services are paused from [`Pause::begin`] until [`Pause::end`], or until the time is up.
 pub(crate) struct Pause<'a> {
-    switch: Switch<'a>,
+    switch: PauseControl<'a>,
     began: Instant,
     limit: Duration,
     is_late: bool,
 }
 
 impl<'a> Pause<'a> {
-    pub(crate) fn begin(switch: Switch<'a>, limit: Duration) -> Result<Pause<'a>, Error> {
+    pub(crate) fn begin(switch: PauseControl<'a>, limit: Duration) -> Result<Pause<'a>, Error> {
         let began = Instant::now();
         if let Err(source) = switch(true) {
             // Some of the services may be paused.
@@ -70,7 +70,7 @@ impl<'a> Pause<'a> {
 }
 
 /// The changed data, as it was in the pause.
-pub(crate) struct Held<'a> {
+pub(crate) struct HeldChanges<'a> {
     spool: Spool<'a>,
     pub aside: File,
     aside_bytes: u64,
@@ -82,11 +82,11 @@ pub(crate) struct Held<'a> {
     pub is_cloned: bool,
 }
 
-impl<'a> Held<'a> {
-    pub(crate) fn new<'f>(spool: Spool<'a>, mut folders: impl Iterator<Item = BorrowedFd<'f>>) -> Result<Held<'a>, Error> {
+impl<'a> HeldChanges<'a> {
+    pub(crate) fn new<'f>(spool: Spool<'a>, mut folders: impl Iterator<Item = BorrowedFd<'f>>) -> Result<HeldChanges<'a>, Error> {
         let is_cloned = folders.all(|folder| nameless(folder).and_then(|empty| clone(folder, &empty)).is_ok());
         let clones_max = if is_cloned { raise_descriptors().saturating_sub(OTHER_DESCRIPTORS) } else { 0 };
-        Ok(Held { spool, aside: spool.file()?, aside_bytes: 0, clones: VecDeque::new(), clones_max, cloned_bytes: 0, is_cloned })
+        Ok(HeldChanges { spool, aside: spool.file()?, aside_bytes: 0, clones: VecDeque::new(), clones_max, cloned_bytes: 0, is_cloned })
     }
 
     /// Clones a file that is in `folder`. Returns false if the file must be read instead.
@@ -111,17 +111,17 @@ impl<'a> Held<'a> {
     pub(crate) fn try_set_aside(
         &mut self,
         file: &File,
-        pieces: &mut [Piece],
+        pieces: &mut [FilePiece],
         pause: &mut Pause<'_>,
         failed: &dyn Fn(io::Error) -> Error,
     ) -> Result<bool, Error> {
-        let bytes: u64 = pieces.iter().filter(|piece| matches!(piece, Piece::Unread { .. })).map(Piece::length).sum();
+        let bytes: u64 = pieces.iter().filter(|piece| matches!(piece, FilePiece::Unread { .. })).map(FilePiece::length).sum();
         if self.aside_bytes + bytes > self.spool.bytes_max() {
             return Ok(false);
         }
         let mut buffer = vec![0; bytes.min(BUFFER_BYTES) as usize];
         for piece in pieces {
-            let Piece::Unread { mut from, to } = *piece else { continue };
+            let FilePiece::Unread { mut from, to } = *piece else { continue };
             let start = self.aside_bytes;
             while from < to {
                 pause.tick();
@@ -133,7 +133,7 @@ impl<'a> Held<'a> {
                 from += length as u64;
                 self.aside_bytes += length as u64;
             }
-            *piece = Piece::Unread { from: start, to: self.aside_bytes };
+            *piece = FilePiece::Unread { from: start, to: self.aside_bytes };
         }
         Ok(true)
     }

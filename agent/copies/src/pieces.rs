@@ -12,7 +12,7 @@ use std::{fs::File, io, ops::Range, os::unix::fs::FileExt};
 pub(crate) const ZEROS: u64 = 1 << 20;
 
 #[derive(Clone, Copy)]
-pub(crate) enum Piece {
+pub(crate) enum FilePiece {
     /// A chunk that is stored. It has a fingerprint if this process has read it.
     Chunk { id: [u8; 32], length: u32, fingerprint: Option<[u8; 16]> },
     /// This many chunks of zeros.
@@ -21,12 +21,12 @@ pub(crate) enum Piece {
     Unread { from: u64, to: u64 },
 }
 
-impl Piece {
+impl FilePiece {
     pub(crate) fn length(&self) -> u64 {
         match *self {
-            Piece::Chunk { length, .. } => length.into(),
-            Piece::Zeros(count) => count * ZEROS,
-            Piece::Unread { from, to } => to - from,
+            FilePiece::Chunk { length, .. } => length.into(),
+            FilePiece::Zeros(count) => count * ZEROS,
+            FilePiece::Unread { from, to } => to - from,
         }
     }
 }
@@ -56,7 +56,7 @@ impl Fingerprints {
 
     /// Describes the first `size` bytes of a file. The chunks of `old` that are still in their places are kept. The rest is zeros or
     /// unread. Calls `tick` for each piece that it compares.
-    pub(crate) fn compare(&self, file: &File, size: u64, old: &[Piece], tick: &mut dyn FnMut()) -> io::Result<Vec<Piece>> {
+    pub(crate) fn compare(&self, file: &File, size: u64, old: &[FilePiece], tick: &mut dyn FnMut()) -> io::Result<Vec<FilePiece>> {
         let (mut pieces, mut buffer) = (Vec::new(), Vec::new());
         let (mut described, mut end) = (0, 0);
         for (number, piece) in old.iter().enumerate() {
@@ -66,7 +66,7 @@ impl Fingerprints {
             if end > size || end < size && number + 1 == old.len() {
                 break;
             }
-            let Piece::Chunk { id, length, fingerprint } = *piece else { continue };
+            let FilePiece::Chunk { id, length, fingerprint } = *piece else { continue };
             tick();
             buffer.resize(buffer.len().max(length as usize), 0);
             let chunk = &mut buffer[..length as usize];
@@ -90,12 +90,12 @@ impl Fingerprints {
 }
 
 /// Describes a part of a file as zeros and unread data.
-fn add_unread(file: &File, Range { start: mut from, end }: Range<u64>, pieces: &mut Vec<Piece>) -> io::Result<()> {
+fn add_unread(file: &File, Range { start: mut from, end }: Range<u64>, pieces: &mut Vec<FilePiece>) -> io::Result<()> {
     while from < end {
         let mut to = if end - from < ZEROS { end } else { next_data(file, from, end)? };
         let zeros = (to - from) / ZEROS;
         if zeros > 0 {
-            pieces.push(Piece::Zeros(zeros));
+            pieces.push(FilePiece::Zeros(zeros));
             from += zeros * ZEROS;
         }
         // A short hole is read like data.
@@ -108,7 +108,7 @@ fn add_unread(file: &File, Range { start: mut from, end }: Range<u64>, pieces: &
             }
         }
         if from < to {
-            pieces.push(Piece::Unread { from, to });
+            pieces.push(FilePiece::Unread { from, to });
         }
         from = to;
     }

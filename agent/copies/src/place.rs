@@ -1,4 +1,4 @@
-//! The trait `Place`, which stores the files of a repository, and its simplest implementation, a local folder.
+//! The trait `RepositoryStorage`, which stores the files of a repository, and its simplest implementation, a local folder.
 
 use std::{
     fs::{self, File},
@@ -7,7 +7,7 @@ use std::{
 };
 
 /// The storage that holds a repository's files: a folder, another node, or S3. [`is_name`] defines the valid file names.
-pub trait Place {
+pub trait RepositoryStorage {
     /// Stores a file atomically. `content` has exactly `length` bytes. If a file of this name already exists, the implementation can assume
     /// that it has the same content.
     ///
@@ -59,10 +59,10 @@ const UNFINISHED: &str = ".new-";
 
 /// A repository in a folder of this machine. `restic -r FOLDER` opens it.
 #[derive(Clone, Debug)]
-pub struct Folder(pub PathBuf);
+pub struct FolderStorage(pub PathBuf);
 
-impl Folder {
-    /// Deletes the files that a killed [`Place::put`] has left. No other one may be under way.
+impl FolderStorage {
+    /// Deletes the files that a killed [`RepositoryStorage::put`] has left. No other one may be under way.
     ///
     /// # Errors
     /// The disk fails.
@@ -80,7 +80,7 @@ impl Folder {
     }
 }
 
-impl Place for Folder {
+impl RepositoryStorage for FolderStorage {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
         let path = self.path(name)?;
         let folder = path.parent().expect("the path of a file has a folder");

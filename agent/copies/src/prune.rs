@@ -4,7 +4,7 @@
 //! file lists it, and no index file lists a pack when it goes. What is left over goes the next time.
 
 use crate::{
-    Error, Place, Secret,
+    Error, RepositorySecret, RepositoryStorage,
     check::packs_in,
     format::{BlobKind, Id, IndexFile, IndexPack, SnapshotFile},
     packs::Packs,
@@ -19,7 +19,7 @@ const UNUSED_PART: u64 = 5;
 
 /// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`. Each is an id, or its first digits.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Expired<'a> {
+pub struct ExpiredSnapshots<'a> {
     /// `None`, or a snapshot that is gone: none goes.
     pub up_to: Option<&'a str>,
     /// It must exist.
@@ -32,7 +32,12 @@ pub struct Expired<'a> {
 ///
 /// # Errors
 /// An operation on `place` failed, or something that a remaining snapshot needs is damaged. No data of such a snapshot was deleted.
-pub fn prune<P: Place>(place: &mut P, secret: &Secret, expired: Expired<'_>, room: impl Fn(&mut P) -> u64) -> Result<u64, Error> {
+pub fn prune<P: RepositoryStorage>(
+    place: &mut P,
+    secret: &RepositorySecret,
+    expired: ExpiredSnapshots<'_>,
+    room: impl Fn(&mut P) -> u64,
+) -> Result<u64, Error> {
     let trees = forget(&mut Repository::open(place, secret)?, expired)?;
     // The first pass writes no pack, so it makes room for the others.
     let (mut freed, mut budget) = (0, 0);
@@ -48,7 +53,7 @@ pub fn prune<P: Place>(place: &mut P, secret: &Secret, expired: Expired<'_>, roo
 }
 
 /// Deletes the expired snapshots, and returns the trees of the others.
-fn forget(repository: &mut Repository<'_>, expired: Expired<'_>) -> Result<Vec<Id>, Error> {
+fn forget(repository: &mut Repository<'_>, expired: ExpiredSnapshots<'_>) -> Result<Vec<Id>, Error> {
     let snapshots = repository.snapshots()?;
     let find = |digits: &str| snapshots.iter().position(|(id, _)| id.to_string().starts_with(digits));
     let needed = |digits: &str| find(digits).ok_or_else(|| damaged(&format!("snapshots/{digits}"), "it is missing"));
@@ -66,7 +71,7 @@ fn forget(repository: &mut Repository<'_>, expired: Expired<'_>) -> Result<Vec<I
     Ok(trees)
 }
 
-struct Pass<'p> {
+struct PrunePass<'p> {
     repository: Repository<'p>,
     /// For each position in the index, as what a snapshot needs that blob.
     used: Vec<Option<BlobKind>>,
@@ -84,12 +89,12 @@ struct Done {
     has_more: bool,
 }
 
-fn pass(place: &mut dyn Place, secret: &Secret, trees: &[Id], budget: u64) -> Result<Done, Error> {
+fn pass(place: &mut dyn RepositoryStorage, secret: &RepositorySecret, trees: &[Id], budget: u64) -> Result<Done, Error> {
     let mut repository = Repository::open(place, secret)?;
     repository.load_index(false)?;
     repository.check_packs()?;
     let used = vec![None; repository.index.len()];
-    let mut pass = Pass { repository, used, listings: BTreeMap::new(), budget, done: Done::default() };
+    let mut pass = PrunePass { repository, used, listings: BTreeMap::new(), budget, done: Done::default() };
     trees.iter().try_for_each(|tree| pass.mark(tree, 0))?;
     pass.repository.index.listed_packs().iter().for_each(|pack| *pass.listings.entry(*pack).or_default() += 1);
     pass.delete_leftovers()?;
@@ -99,7 +104,7 @@ fn pass(place: &mut dyn Place, secret: &Secret, trees: &[Id], budget: u64) -> Re
     Ok(pass.done)
 }
 
-impl Pass<'_> {
+impl PrunePass<'_> {
     fn mark(&mut self, id: &Id, depth: usize) -> Result<(), Error> {
         if depth > DEPTH_MAX + 1 {
             return Err(damaged(&format!("tree {id}"), "its folders are too deep"));
@@ -146,7 +151,7 @@ impl Pass<'_> {
     }
 
     /// Replaces an index file with one that lacks its unused packs, and has new ones for those that are partly used.
-    fn rewrite(&mut self, id: &Id, secret: &Secret) -> Result<(), Error> {
+    fn rewrite(&mut self, id: &Id, secret: &RepositorySecret) -> Result<(), Error> {
         let name = format!("index/{id}");
         let file: IndexFile = self.repository.file(&name)?;
         let mut new = Packs::new(Spool::in_memory(), secret.key())?;
@@ -204,6 +209,6 @@ impl Pass<'_> {
     }
 }
 
-fn delete(place: &mut dyn Place, name: &str) -> Result<(), Error> {
+fn delete(place: &mut dyn RepositoryStorage, name: &str) -> Result<(), Error> {
     place.delete(name).map_err(place_error("delete", name))
 }

@@ -2,11 +2,11 @@
 //! are separate files.
 
 use crate::{
-    Error, GET_BYTES_MAX, Place, Secret,
+    Error, GET_BYTES_MAX, RepositorySecret, RepositoryStorage,
     format::{BlobKind, Config, Id, IndexFile, SnapshotFile},
     index::{Blob, Index},
     seal::{Key, NONCE_BYTES, sha256},
-    tree::Nodes,
+    tree::TreeNodes,
 };
 use ring::digest;
 use serde::de::DeserializeOwned;
@@ -28,7 +28,7 @@ const FILE_BYTES_MAX: u64 = 128 << 20;
 const NEAR: u64 = 256 << 10;
 
 pub(crate) struct Repository<'a> {
-    pub place: &'a mut dyn Place,
+    pub place: &'a mut dyn RepositoryStorage,
     pub key: Key,
     pub index: Index,
     /// The files from which the index was loaded, with their lengths.
@@ -45,7 +45,7 @@ struct Window {
 
 impl<'a> Repository<'a> {
     /// Opens a repository without loading its index, because some operations do not need the index.
-    pub(crate) fn open(place: &'a mut dyn Place, secret: &Secret) -> Result<Repository<'a>, Error> {
+    pub(crate) fn open(place: &'a mut dyn RepositoryStorage, secret: &RepositorySecret) -> Result<Repository<'a>, Error> {
         let mut repository = Repository::without_config(place, secret);
         let config: Config = repository.file("config")?;
         if config.version == 2 {
@@ -56,7 +56,7 @@ impl<'a> Repository<'a> {
     }
 
     /// For a restore, which must not fail because the file `config` is damaged.
-    pub(crate) fn without_config(place: &'a mut dyn Place, secret: &Secret) -> Repository<'a> {
+    pub(crate) fn without_config(place: &'a mut dyn RepositoryStorage, secret: &RepositorySecret) -> Repository<'a> {
         Repository { place, key: secret.key(), index: Index::default(), index_files: Vec::new(), windows: [None, None] }
     }
 
@@ -171,14 +171,14 @@ impl<'a> Repository<'a> {
     }
 
     /// Reads a tree, and checks it against its digest.
-    pub(crate) fn nodes(&mut self, id: &Id) -> Result<Nodes, Error> {
+    pub(crate) fn nodes(&mut self, id: &Id) -> Result<TreeNodes, Error> {
         let position = self.position(id)?;
         let (pack, blob) = self.locate(position)?;
         if u64::from(blob.plain) <= PART_BYTES {
-            return Nodes::new(*id, Box::new(Cursor::new(self.blob(position, BlobKind::Tree)?)));
+            return TreeNodes::new(*id, Box::new(Cursor::new(self.blob(position, BlobKind::Tree)?)));
         }
         let json = zstd::Decoder::with_buffer(Cursor::new(self.compressed(pack, &blob)?));
-        Nodes::new(*id, Box::new(json.map_err(|error| damaged(&pack_name(&pack), &error.to_string()))?))
+        TreeNodes::new(*id, Box::new(json.map_err(|error| damaged(&pack_name(&pack), &error.to_string()))?))
     }
 
     /// Where a chunk or a tree is in the index.
@@ -278,7 +278,7 @@ fn unpacked_id(compressed: &[u8], length: u32) -> io::Result<Id> {
     Ok(digest.into())
 }
 
-/// Returns a function that wraps an I/O error of a `Place`, adding the action and the name of the file.
+/// Returns a function that wraps an I/O error of a `RepositoryStorage`, adding the action and the name of the file.
 pub(crate) fn place_error(action: &'static str, name: &str) -> impl FnOnce(std::io::Error) -> Error {
     move |source| Error::Place { action, name: name.to_owned(), source }
 }

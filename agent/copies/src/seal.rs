@@ -3,7 +3,7 @@
 //! The crate `aes256ctr_poly1305aes` implements this combination, but is not used here. It depends on older versions of the cipher crates,
 //! so using it would put two versions of those crates into the program.
 
-use crate::Secret;
+use crate::RepositorySecret;
 use aes::{
     Aes128, Aes256,
     cipher::{BlockCipherEncrypt, KeyInit, KeyIvInit, StreamCipher},
@@ -33,7 +33,7 @@ pub(crate) struct Key {
     mac_r: [u8; 16],
 }
 
-impl Secret {
+impl RepositorySecret {
     /// The password that `restic` needs to open the repository.
     pub fn password(&self) -> String {
         hex::encode(&self.derive("password")[..16])
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_changed_byte_anywhere_is_found() {
-        let key = Secret([7; 32]).key();
+        let key = RepositorySecret([7; 32]).key();
         for text in [&b""[..], b"a", &[3; 100]] {
             let sealed = key.seal(text);
             assert_eq!(key.open(&mut sealed.clone()).as_deref(), Some(text));

@@ -1,6 +1,6 @@
 //! Makes the temporary files of a copy. They have no names, so nothing remains of them after a crash.
 
-use crate::{Error, Options};
+use crate::{CopyOptions, Error};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::{fs::File, io, path::Path};
 
@@ -14,7 +14,7 @@ pub(crate) struct Spool<'a> {
 }
 
 impl Spool<'_> {
-    pub(crate) fn new(options: &Options) -> Spool<'_> {
+    pub(crate) fn new(options: &CopyOptions) -> Spool<'_> {
         Spool { folder: &options.spool, room: options.spool_bytes_max }
     }
 

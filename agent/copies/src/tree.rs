@@ -20,7 +20,7 @@ const BYTES_MAX: u64 = u32::MAX as u64;
 pub(crate) const CHUNKS_MAX: u64 = BYTES_MAX / 67;
 
 /// The nodes of a tree, in the order of their names. Ends after the first error.
-pub(crate) struct Nodes {
+pub(crate) struct TreeNodes {
     id: Id,
     json: Box<dyn Read>,
     buffer: Vec<u8>,
@@ -29,13 +29,13 @@ pub(crate) struct Nodes {
     is_over: bool,
 }
 
-impl Nodes {
-    pub(crate) fn new(id: Id, mut json: Box<dyn Read>) -> Result<Nodes, Error> {
+impl TreeNodes {
+    pub(crate) fn new(id: Id, mut json: Box<dyn Read>) -> Result<TreeNodes, Error> {
         let mut start = [0; START.len()];
         if json.read_exact(&mut start).is_err() || start != START {
             return Err(invalid(id, "it is not a list of files"));
         }
-        Ok(Nodes { id, json, buffer: Vec::new(), parsed: 0, is_over: false })
+        Ok(TreeNodes { id, json, buffer: Vec::new(), parsed: 0, is_over: false })
     }
 
     fn parse(&mut self) -> io::Result<Option<Node>> {
@@ -64,7 +64,7 @@ impl Nodes {
     }
 }
 
-impl Iterator for Nodes {
+impl Iterator for TreeNodes {
     type Item = Result<Node, Error>;
 
     fn next(&mut self) -> Option<Result<Node, Error>> {
@@ -77,12 +77,12 @@ impl Iterator for Nodes {
     }
 }
 
-pub(crate) struct Builder {
+pub(crate) struct TreeBuilder {
     json: BufWriter<Json>,
     is_empty: bool,
 }
 
-pub(crate) enum Built {
+pub(crate) enum BuiltTree {
     Plain(Vec<u8>),
     Compressed { id: Id, plain_length: u32, bytes: Vec<u8> },
 }
@@ -94,9 +94,9 @@ struct Json {
     length: u64,
 }
 
-impl Builder {
-    pub(crate) fn new() -> Builder {
-        Builder { json: BufWriter::new(Json { plain: START.to_vec(), compressed: None, length: START.len() as u64 }), is_empty: true }
+impl TreeBuilder {
+    pub(crate) fn new() -> TreeBuilder {
+        TreeBuilder { json: BufWriter::new(Json { plain: START.to_vec(), compressed: None, length: START.len() as u64 }), is_empty: true }
     }
 
     pub(crate) fn push(&mut self, node: &Node) -> io::Result<()> {
@@ -106,11 +106,11 @@ impl Builder {
         Ok(serde_json::to_writer(&mut self.json, node)?)
     }
 
-    pub(crate) fn finish(mut self) -> io::Result<Built> {
+    pub(crate) fn finish(mut self) -> io::Result<BuiltTree> {
         self.json.write_all(b"]}\n")?;
         let Json { plain, compressed, length } = self.json.into_inner()?;
-        let Some((digest, encoder)) = compressed else { return Ok(Built::Plain(plain)) };
-        Ok(Built::Compressed { id: digest.into(), plain_length: length as u32, bytes: encoder.finish()? })
+        let Some((digest, encoder)) = compressed else { return Ok(BuiltTree::Plain(plain)) };
+        Ok(BuiltTree::Compressed { id: digest.into(), plain_length: length as u32, bytes: encoder.finish()? })
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
         };
         for length in READ_BYTES - 300..READ_BYTES {
             let json = format!(r#"{{"nodes":[{},{}]}}"#, node(&"a".repeat(length)), node(r"ä\u00e4\\"));
-            let nodes = Nodes::new(Id([0; 32]), Box::new(io::Cursor::new(json))).expect("a tree");
+            let nodes = TreeNodes::new(Id([0; 32]), Box::new(io::Cursor::new(json))).expect("a tree");
             assert_eq!(nodes.map(|node| node.expect("a node").name.len()).collect::<Vec<_>>(), [length, 5]);
         }
     }

@@ -7,11 +7,11 @@
 use crate::{
     Error,
     chunks::Chunker,
-    draft::{About, Draft, Entry, Writer},
+    draft::{Draft, DraftEntry, DraftWriter, FileMetadata},
     format::{Attribute, Base64, BlobKind, NodeKind, Time},
     packs::Packs,
-    pause::{Held, Pause},
-    pieces::Piece,
+    pause::{HeldChanges, Pause},
+    pieces::FilePiece,
     repository::Repository,
     skip::is_skipped,
 };
@@ -31,11 +31,11 @@ pub(crate) struct Walk<'r, 'p> {
     pub repository: &'r mut Repository<'p>,
     pub packs: &'r mut Packs<'p>,
     pub chunker: &'r mut Chunker,
-    pub held: &'r mut Held<'p>,
+    pub held: &'r mut HeldChanges<'p>,
     pub skip: &'r [String],
     /// What the earlier pass has found.
     pub old: &'r mut Draft<'p>,
-    pub new: &'r mut Writer<'p>,
+    pub new: &'r mut DraftWriter<'p>,
     /// When the earlier pass began. A file that changed after this time is read again, even if its timestamps are the same as in that pass.
     /// Timestamps can miss writes to a memory-mapped page: after the first write, further writes do not update them until the page has been
     /// flushed to disk.
@@ -44,13 +44,13 @@ pub(crate) struct Walk<'r, 'p> {
     pub is_first: bool,
     /// `None` if the services are running.
     pub pause: Option<&'r mut Pause<'p>>,
-    pub top: &'r Top<'p>,
+    pub top: &'r SourceFolder<'p>,
     /// The path of the current entry, relative to `top`.
     pub path: Vec<u8>,
 }
 
 /// A folder to copy: its name in the snapshot, its path, and the open folder.
-pub(crate) struct Top<'a> {
+pub(crate) struct SourceFolder<'a> {
     pub name: &'a str,
     pub path: &'a Path,
     pub folder: OwnedFd,
@@ -63,12 +63,12 @@ impl Walk<'_, '_> {
         self.folder(folder, 0, name.to_vec(), old)
     }
 
-    fn folder(&mut self, folder: BorrowedFd<'_>, depth: usize, name: Vec<u8>, old: Option<Entry>) -> Result<(), Error> {
+    fn folder(&mut self, folder: BorrowedFd<'_>, depth: usize, name: Vec<u8>, old: Option<DraftEntry>) -> Result<(), Error> {
         if depth > DEPTH_MAX {
             let what = format!("the depth of folders at {}", self.top.path.join(OsStr::from_bytes(&self.path)).display());
             return Err(Error::TooMuch { what, limit: DEPTH_MAX.to_string() });
         }
-        let mut entry = Entry::new(depth, name, describe(&fstat(folder).map_err(|error| self.failed(error))?));
+        let mut entry = DraftEntry::new(depth, name, describe(&fstat(folder).map_err(|error| self.failed(error))?));
         entry.attributes = attributes(folder).map_err(|error| self.failed(error))?;
         self.new.add(&entry)?;
         // An unchanged folder has the same names as before. But the previous copy may have skipped other names than this one does.
@@ -86,7 +86,7 @@ impl Walk<'_, '_> {
         Ok(())
     }
 
-    fn visit(&mut self, folder: BorrowedFd<'_>, depth: usize, name: Vec<u8>, old: Option<Entry>) -> Result<(), Error> {
+    fn visit(&mut self, folder: BorrowedFd<'_>, depth: usize, name: Vec<u8>, old: Option<DraftEntry>) -> Result<(), Error> {
         if let Some(pause) = &mut self.pause {
             pause.tick();
         }
@@ -95,7 +95,7 @@ impl Walk<'_, '_> {
         self.path.extend(&name);
         if !is_skipped(self.skip, &self.path) {
             match statat(folder, &*name, AtFlags::SYMLINK_NOFOLLOW) {
-                Ok(stat) => self.entry(folder, Entry::new(depth, name, describe(&stat)), old)?,
+                Ok(stat) => self.entry(folder, DraftEntry::new(depth, name, describe(&stat)), old)?,
                 Err(Errno::NOENT) => {}
                 Err(error) => return Err(self.failed(error)),
             }
@@ -105,7 +105,7 @@ impl Walk<'_, '_> {
     }
 
     /// Adds an entry to the draft, unless it was deleted or replaced meanwhile.
-    fn entry(&mut self, folder: BorrowedFd<'_>, mut entry: Entry, old: Option<Entry>) -> Result<(), Error> {
+    fn entry(&mut self, folder: BorrowedFd<'_>, mut entry: DraftEntry, old: Option<DraftEntry>) -> Result<(), Error> {
         match (entry.about.kind, old) {
             (NodeKind::Dir, old) => {
                 let child = open(folder, &entry.name, OFlags::DIRECTORY).map_err(|error| self.failed(error))?;
@@ -139,7 +139,13 @@ impl Walk<'_, '_> {
     }
 
     /// Stores the content of a changed file. In the pause, only holds it for later.
-    fn content(&mut self, folder: BorrowedFd<'_>, file: &File, entry: &mut Entry, old: Option<Entry>) -> Result<Vec<Piece>, Error> {
+    fn content(
+        &mut self,
+        folder: BorrowedFd<'_>,
+        file: &File,
+        entry: &mut DraftEntry,
+        old: Option<DraftEntry>,
+    ) -> Result<Vec<FilePiece>, Error> {
         let Walk { repository, packs, chunker, held, top, path, .. } = self;
         let failed = |source| top.failed(path, source);
         // After a restore, every file is new to the previous copy. Only a file that was changed in place looks like a database.
@@ -173,8 +179,8 @@ impl Walk<'_, '_> {
         chunker.read(file, entry.average, &pieces, &mut add, &failed)
     }
 
-    fn is_unchanged(&self, old: &About, new: &About) -> bool {
-        let marks = |about: &About| (about.kind, about.inode, about.size, about.mtime, about.ctime);
+    fn is_unchanged(&self, old: &FileMetadata, new: &FileMetadata) -> bool {
+        let marks = |about: &FileMetadata| (about.kind, about.inode, about.size, about.mtime, about.ctime);
         marks(old) == marks(new) && new.ctime < self.since.0
     }
 
@@ -183,7 +189,7 @@ impl Walk<'_, '_> {
     }
 }
 
-impl Top<'_> {
+impl SourceFolder<'_> {
     /// The error for the entry at `path` within this folder.
     pub(crate) fn failed(&self, path: &[u8], source: io::Error) -> Error {
         Error::File { action: "copy", path: self.path.join(OsStr::from_bytes(path)), source }
@@ -226,7 +232,7 @@ fn open(folder: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Result<Option<Own
 }
 
 #[allow(clippy::unnecessary_cast, reason = "the types differ between processors")]
-fn describe(stat: &Stat) -> About {
+fn describe(stat: &Stat) -> FileMetadata {
     let kind = match FileType::from_raw_mode(stat.st_mode) {
         FileType::RegularFile => NodeKind::File,
         FileType::Directory => NodeKind::Dir,
@@ -234,7 +240,7 @@ fn describe(stat: &Stat) -> About {
         FileType::Fifo => NodeKind::Fifo,
         _ => NodeKind::Other,
     };
-    About {
+    FileMetadata {
         kind,
         mode: stat.st_mode,
         uid: stat.st_uid,

@@ -10,32 +10,32 @@ use super::{
         ids::{NodeId, OperationId, RequestId},
     },
     cluster::{
-        admin::{Issuer, PublicKey},
-        authority::{CertificateStatus, Stage},
+        admin::{CertificateRequester, PublicKey},
+        authority::{CertificateStatus, RotationStage},
         node::{NodeState, Role},
-        notice::Posted,
+        notice::PostedProblems,
         settings::SettingsChange,
-        token::{Credential, TokenKey, TokenLabels},
+        token::{JoinCredential, TokenKey, TokenLabels},
     },
     machines::instance::{EndReason, InstanceDesired, InstanceState},
-    network::{certificate::CertificateChange, ingress::VisitorTrouble},
+    network::{certificate::CertificateChange, ingress::VisitorProblem},
     projects::{
         builds::{Architectures, BuildOrder},
         project,
-        project::Project,
+        project::ProjectName,
         script::Declaration,
     },
     services::{
         container::Image,
-        docker::DockerSeen,
+        docker::DockerObservation,
         service::ServiceSpec,
         service_record::Rollout,
-        task::{TaskNumber, TaskSeen},
+        task::{TaskNumber, TaskReport},
     },
-    topic::Topic,
+    topic::CommandTopic,
     volumes::volume::VolumeChange,
 };
-pub use super::{cluster::joiner::Joiner, projects::change::ProjectChange};
+pub use super::{cluster::joiner::JoiningNode, projects::change::ProjectChange};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -120,9 +120,9 @@ pub enum Command {
     #[n(10)]
     Join {
         #[n(0)]
-        credential: Credential,
+        credential: JoinCredential,
         #[n(1)]
-        node: Box<Joiner>,
+        node: Box<JoiningNode>,
     },
     /// A node has reported a new address, size or build.
     #[n(11)]
@@ -251,7 +251,7 @@ pub enum Command {
         #[n(0)]
         node: NodeId,
         #[n(1)]
-        tasks: Vec<TaskSeen>,
+        tasks: Vec<TaskReport>,
     },
     /// The roll-out of this version ended.
     #[n(45)]
@@ -290,7 +290,7 @@ pub enum Command {
     #[n(49)]
     CaAdvance {
         #[n(0)]
-        from: Stage,
+        from: RotationStage,
         #[n(1)]
         force: bool,
     },
@@ -361,7 +361,7 @@ pub enum Command {
         #[n(0)]
         node: NodeId,
         #[n(1)]
-        offer: Box<crate::cluster::share::Offer>,
+        offer: Box<crate::cluster::share::ShareOffer>,
     },
     /// Removes a pushed image by its full name.
     #[n(96)]
@@ -412,7 +412,7 @@ pub enum Command {
     },
     /// The leader has posted a notice. The value is the new list of the problems that were posted and have not ended (kind 7).
     #[n(111)]
-    Noticed(#[n(0)] Posted),
+    Noticed(#[n(0)] PostedProblems),
     /// Creates a single-task service with the same environment as the named service. `disco run` then runs a program in that task (kind 7).
     #[n(99)]
     ServiceRun(#[n(0)] String),
@@ -440,7 +440,7 @@ pub enum Command {
         #[n(0)]
         node: NodeId,
         #[n(1)]
-        docker: Option<Box<DockerSeen>>,
+        docker: Option<Box<DockerObservation>>,
     },
     /// Only adds an event (kind 8).
     #[n(136)]
@@ -448,7 +448,7 @@ pub enum Command {
         #[n(0)]
         node: NodeId,
         #[n(1)]
-        trouble: VisitorTrouble,
+        trouble: VisitorProblem,
     },
     /// The state of this manager differs from the majority's, so it must set its data aside (kind 8).
     #[n(135)]
@@ -463,7 +463,7 @@ pub enum Command {
     #[n(75)]
     Project {
         #[n(0)]
-        project: Project,
+        project: ProjectName,
         #[n(1)]
         change: ProjectChange,
     },
@@ -477,10 +477,10 @@ pub enum Command {
         #[n(1)]
         key: PublicKey,
         #[n(2)]
-        by: Issuer,
+        by: CertificateRequester,
         /// Kind 8.
         #[n(3)]
-        scope: Option<super::cluster::admin::Scope>,
+        scope: Option<super::cluster::admin::AdminScope>,
     },
     /// Revokes either a listed administrator (by name) or a certificate that was never listed (by id).
     #[n(71)]
@@ -497,7 +497,7 @@ pub enum Command {
         #[n(0)]
         node: NodeId,
         #[n(1)]
-        step: super::cluster::condition::RoomStep,
+        step: super::cluster::condition::DiskCleanupStep,
     },
     #[n(241)]
     NodePortInUse {
@@ -511,32 +511,38 @@ pub enum Command {
 impl Command {
     /// The command's topic, which decides who may request the command. The `match` has no catch-all arm, so the code fails to compile until
     /// a new command gets a topic here.
-    pub fn topic(&self) -> Topic {
+    pub fn topic(&self) -> CommandTopic {
         use self::Command::*;
         match self {
             Project { project, change } => change.topic(project.clone()),
-            KvSet { .. } | KvDelete(_) => Topic::Keys(project::Project::FIRST),
-            ModulesPut(_) | ModulesRollback => Topic::Modules(project::Project::FIRST),
-            Declare { .. } => Topic::Declaration(project::Project::FIRST),
-            ServiceSet { name, .. } => Topic::Service(owner(name)),
-            ServiceScale { name, .. } | ServiceRestart(name) | ServiceRollback(name) | ServiceRemove(name) => Topic::Copies(owner(name)),
-            ServiceImage { service: name, .. } | ServiceRun(name) => Topic::Copies(owner(name)),
-            Scale(_) => Topic::Size,
-            BuildStart(_) => Topic::Cluster,
-            NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | NodeRoom { .. } | NodePortInUse { .. } | Load(_) => {
-                Topic::Leader
+            KvSet { .. } | KvDelete(_) => CommandTopic::Keys(project::ProjectName::FIRST),
+            ModulesPut(_) | ModulesRollback => CommandTopic::Modules(project::ProjectName::FIRST),
+            Declare { .. } => CommandTopic::Declaration(project::ProjectName::FIRST),
+            ServiceSet { name, .. } => CommandTopic::Service(owner(name)),
+            ServiceScale { name, .. } | ServiceRestart(name) | ServiceRollback(name) | ServiceRemove(name) => {
+                CommandTopic::Copies(owner(name))
             }
-            Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
+            ServiceImage { service: name, .. } | ServiceRun(name) => CommandTopic::Copies(owner(name)),
+            Scale(_) => CommandTopic::Size,
+            BuildStart(_) => CommandTopic::Cluster,
+            NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | NodeRoom { .. } | NodePortInUse { .. } | Load(_) => {
+                CommandTopic::Leader
+            }
+            Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => CommandTopic::Cluster,
             Volume(change) => change.topic(),
-            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => Topic::Leader,
-            AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => Topic::Cluster,
+            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => CommandTopic::Leader,
+            AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => CommandTopic::Cluster,
             // Clients cannot request these commands directly. They send another `Op`, from which the leader makes the command.
-            TokenCreate { .. } | NodeRemove(_) | NodeDrain { .. } | NodePrefer { .. } | CaIntroduce(_) | KindsAllow(_) => Topic::Leader,
-            Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) | MemberClear(_) | Launch { .. } => Topic::Leader,
-            InstanceSeen { .. } | Leading(_) | ScriptError(_) | ScriptLed(_) | TaskPlace { .. } | TaskStop(_) => Topic::Leader,
-            ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | ClockSetBack(_) | ClientsForget(_) => Topic::Leader,
+            TokenCreate { .. } | NodeRemove(_) | NodeDrain { .. } | NodePrefer { .. } | CaIntroduce(_) | KindsAllow(_) => {
+                CommandTopic::Leader
+            }
+            Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) | MemberClear(_) | Launch { .. } => CommandTopic::Leader,
+            InstanceSeen { .. } | Leading(_) | ScriptError(_) | ScriptLed(_) | TaskPlace { .. } | TaskStop(_) => CommandTopic::Leader,
+            ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | ClockSetBack(_) | ClientsForget(_) => {
+                CommandTopic::Leader
+            }
             TaskForget(_) | TaskSeen { .. } | RolloutEnded { .. } | MinNodes { .. } | NodeCertificateStatus { .. } | DnsName { .. } => {
-                Topic::Leader
+                CommandTopic::Leader
             }
         }
     }
@@ -576,7 +582,7 @@ impl Command {
             Configure(change) => change.kind(),
             BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | ImageSet { architectures: Some(_), .. } => 8,
             Launch { parameters, .. } if !parameters.is_empty() => 4,
-            AdminIssue { scope: Some(_), .. } => super::cluster::admin::Scope::KIND,
+            AdminIssue { scope: Some(_), .. } => super::cluster::admin::AdminScope::KIND,
             TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } | AdminIssue { .. } => 6,
             Scale(_) | KvSet { .. } | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) => 1,
             InstanceSet { .. } | Destroy | Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) => 1,
@@ -607,6 +613,6 @@ impl Command {
 }
 
 /// The project of a service.
-fn owner(full_name: &str) -> Project {
-    Project::of(full_name)
+fn owner(full_name: &str) -> ProjectName {
+    ProjectName::of(full_name)
 }

@@ -2,13 +2,13 @@
 
 use super::{
     command::Command,
-    projects::{change::ProjectChange, project::Project},
+    projects::{change::ProjectChange, project::ProjectName},
 };
 
 impl Command {
     /// Returns the log command for a change within a project. Older builds know only the first project, and use dedicated commands for most
     /// changes to it. So for the first project, this returns the older command if there is one.
-    pub fn within(project: Project, change: ProjectChange) -> Command {
+    pub fn within(project: ProjectName, change: ProjectChange) -> Command {
         if !project.is_first() {
             return Command::Project { project, change };
         }

@@ -1,6 +1,6 @@
 //! Events for users and scripts. Their names are those of `disco.d.ts` (`EventName`).
 
-use super::projects::project::Project;
+use super::projects::project::ProjectName;
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 
@@ -46,7 +46,7 @@ impl Event {
     }
 
     /// The project whose service, task or script the event is about; `None` if it is about something else.
-    pub fn project(&self) -> Option<Project> {
+    pub fn project(&self) -> Option<ProjectName> {
         project_of(&self.name, &self.subject)
     }
 }
@@ -57,10 +57,10 @@ pub fn is_also_for_first(name: &str) -> bool {
 }
 
 /// Like `Event::project`, but takes only the event's name and subject.
-pub fn project_of(name: &str, subject: &str) -> Option<Project> {
+pub fn project_of(name: &str, subject: &str) -> Option<ProjectName> {
     match name.split('.').next() {
-        Some("service" | "task") => Some(Project::of(subject)),
-        Some("script" | "version" | "commit" | "deploy") => Project::parse(subject),
+        Some("service" | "task") => Some(ProjectName::of(subject)),
+        Some("script" | "version" | "commit" | "deploy") => ProjectName::parse(subject),
         _ => None,
     }
 }

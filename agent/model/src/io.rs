@@ -4,37 +4,37 @@
 //! depends on durable data is emitted only after the `Persisted` input for that data.
 
 use super::{
-    base::ids::{MemberId, NodeId, OperationId, Ticket},
+    base::ids::{MemberId, NodeId, OperationId, RequestTicket},
     cluster::{
-        authority::{Authorities, CertificateStatus, NextKeys},
-        condition::Condition,
+        authority::{CertificateStatus, NextCaKeys, TrustedCas},
+        condition::NodeCondition,
         notice::Notice,
         state_comparison::StateFacts,
     },
     machines::{
-        instance::{Attached, InstanceSeen},
-        load::Counters,
+        instance::{AddressLocation, InstanceObservation},
+        load::LoadCounters,
     },
     network::{
-        certificate::{CertificateCall, Certified},
+        certificate::{CertificateCall, CertificateResult},
         dns::DnsCall,
-        ingress::{IngressTable, VisitorTrouble},
+        ingress::{IngressTable, VisitorProblem},
         link::LinkTable,
         table::NetworkLimit,
     },
     projects::{
-        project::Project,
+        project::ProjectName,
         script::{ScriptCall, ScriptReport},
     },
-    query::{Answer, LaunchRequest, LogFacts, ManagerAddress, Peer, Principal, Report, Request},
+    query::{Answer, LaunchRequest, LogFacts, ManagerAddress, ManagerContact, NodeReport, Principal, Request},
     services::{
         container::Image,
-        docker::DockerSeen,
+        docker::DockerObservation,
         drain_order::DrainOrders,
-        log_drain::DrainTrouble,
+        log_drain::DrainProblem,
         runner::OldProcess,
-        sleep::{Demand, Supply},
-        task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        sleep::{SleepStatus, WakeDemand},
+        task::{NodeOrders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
     volumes::{
         backup_options::PlainBackup,
@@ -50,23 +50,23 @@ use minicbor::{Decode, Encode};
 /// What a node's clocks show when it sends a message. 0 means that the value is unknown, or that the sender is an older build that omits
 /// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Clocks {
+pub struct ClockReadings {
     /// The node's wall clock.
     pub wall_ms: u64,
     /// The cluster's time, if the node leads.
     pub cluster_ms: u64,
     /// How long the slowest write of the last minute to the sender's store took.
     pub disk_slowest_ms: u64,
-    /// Identifies the sending process, as in `Report`.
+    /// Identifies the sending process, as in `NodeReport`.
     pub boot: u64,
-    /// See `Report::departs`. This way, a new leader knows it at once.
+    /// See `NodeReport::departs`. This way, a new leader knows it at once.
     pub departs: bool,
     pub state: Option<StateFacts>,
 }
 
 /// Why other nodes cannot connect to a node that is able to connect to them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum UnreachableCause {
     /// No connection to its address can be made.
     NoConnection,
     /// Another node, or another program, answers at its address.
@@ -85,7 +85,7 @@ pub enum Input {
         number: u64,
     },
     /// The result of this node's test of itself. Sent after the start, and after each change.
-    Conditions(Vec<Condition>),
+    Conditions(Vec<NodeCondition>),
     /// The store failed. The node must stop, because otherwise it would confirm data that is not durable.
     StoreFailed {
         why: String,
@@ -95,7 +95,7 @@ pub enum Input {
         from: NodeId,
         to: MemberId,
         messages: Vec<Vec<u8>>,
-        clocks: Clocks,
+        clocks: ClockReadings,
     },
     /// A whole snapshot from a peer: the Raft message without data, and the data.
     Snapshot {
@@ -115,24 +115,24 @@ pub enum Input {
     },
     /// A client's request; answered by one `Effect::Reply`.
     Request {
-        ticket: Ticket,
+        ticket: RequestTicket,
         principal: Principal,
         request: Request,
     },
     /// The client no longer waits for its answer.
     Cancelled {
-        ticket: Ticket,
+        ticket: RequestTicket,
     },
     /// The leader orders this node to take this Raft seat and to keep this keyring. `Reply` (Written) answers it once both are durable.
     AddMember {
-        ticket: Ticket,
+        ticket: RequestTicket,
         from: NodeId,
         member: MemberId,
         keyring: Keyring,
     },
     /// The leader orders this node to leave its seat and to delete the keyring. `Reply` (Written) answers it once both are durable.
     RemoveMember {
-        ticket: Ticket,
+        ticket: RequestTicket,
         from: NodeId,
         member: MemberId,
     },
@@ -169,7 +169,7 @@ pub enum Input {
     /// Answer to `Effect::Prune`.
     Pruned {
         repository: u64,
-        /// See `Pruning::round`.
+        /// See `PruneState::round`.
         round: u64,
         outcome: Result<(), PruneError>,
     },
@@ -188,23 +188,23 @@ pub enum Input {
     Tested {
         node: NodeId,
         address: String,
-        obstacle: Option<Obstacle>,
+        obstacle: Option<UnreachableCause>,
     },
     /// Answer to `Effect::Measure`, without the nodes that have not answered.
     Measured {
         id: u64,
-        nodes: BTreeMap<NodeId, Counters>,
+        nodes: BTreeMap<NodeId, LoadCounters>,
     },
     /// Answer to a provider effect.
     Provided {
         id: u64,
-        outcome: Provided,
+        outcome: ProviderResult,
     },
     /// Answer to `Effect::Certify`. `name`: the host name in the call; empty if it has none.
     Certified {
         id: u64,
         name: String,
-        outcome: Certified,
+        outcome: CertificateResult,
     },
     /// Answer to `Effect::SetDns`. The error is a message for the user.
     DnsSet {
@@ -216,15 +216,15 @@ pub enum Input {
     /// Answer to `Effect::Report`. `leader` is `None` if no node answered or no node leads.
     ReportAnswered {
         leader: Option<(NodeId, String)>,
-        managers: Vec<Peer>,
+        managers: Vec<ManagerContact>,
         removed: Vec<NodeId>,
-        orders: Orders,
-        authorities: Authorities,
+        orders: NodeOrders,
+        authorities: TrustedCas,
         /// This node's Raft seat has left the group, so the node must give it up.
         leave_seat: Option<MemberId>,
     },
     /// A member that knows no leader has answered this node's report with a list of all members, and the facts of its log.
-    MembersNamed(Vec<Peer>, LogFacts),
+    MembersNamed(Vec<ManagerContact>, LogFacts),
     /// A member has answered this node's report. This input comes before `ReportAnswered`.
     LogSeen(NodeId, LogFacts),
     /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with an unknown id refused it. This input
@@ -241,18 +241,18 @@ pub enum Input {
     OldProcesses(Vec<OldProcess>),
     /// All limits at which this node refuses connections now. Sent after each change.
     NetworkLimits(Vec<NetworkLimit>),
-    ShareTrouble(crate::cluster::share::ShareTrouble),
+    ShareTrouble(crate::cluster::share::ShareProblem),
     /// The same from `discod ingress`.
-    VisitorTroubles(Vec<VisitorTrouble>),
+    VisitorTroubles(Vec<VisitorProblem>),
     /// Replaces the earlier list for this service.
     DrainTroubles {
         service: String,
-        troubles: Vec<DrainTrouble>,
+        troubles: Vec<DrainProblem>,
     },
     /// What this node sees of its Docker.
-    Docker(Box<DockerSeen>),
+    Docker(Box<DockerObservation>),
     /// Which tasks of this node must sleep or wake.
-    Demand(Demand),
+    Demand(WakeDemand),
     /// The answer to a report said that this node was permanently removed from the cluster.
     Removed,
     /// The runtime reports what happened to a task's process. When the daemon starts, the runtime sends one `Up { ready: true }` or `Ended`
@@ -289,15 +289,15 @@ pub enum Input {
 
 /// The result of a provider call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Provided {
+pub enum ProviderResult {
     Launched {
         operation: OperationId,
         id: String,
         address: String,
     },
     /// All instances of this cluster that the provider knows.
-    Described(Vec<InstanceSeen>),
-    Attached(Attached),
+    Described(Vec<InstanceObservation>),
+    Attached(AddressLocation),
     Disk(DiskAnswer),
     /// Start, stop or terminate was accepted.
     Done,
@@ -314,7 +314,7 @@ pub enum Effect {
     /// Make this durable in one transaction, then send `Persisted { number }`. Batches come in order, one at a time.
     Persist {
         number: u64,
-        batch: Batch,
+        batch: StorageBatch,
     },
     /// Send Raft messages to a member, over the connection to its node. The driver may drop them, and should then send `Unreachable`.
     Send {
@@ -322,7 +322,7 @@ pub enum Effect {
         address: String,
         to: MemberId,
         messages: Vec<Vec<u8>>,
-        clocks: Clocks,
+        clocks: ClockReadings,
     },
     /// A snapshot, sent in chunks; answered by `SnapshotSent`.
     SendSnapshot {
@@ -333,7 +333,7 @@ pub enum Effect {
         data: Arc<Vec<u8>>,
     },
     Reply {
-        ticket: Ticket,
+        ticket: RequestTicket,
         answer: Answer,
     },
     AddMember {
@@ -392,20 +392,20 @@ pub enum Effect {
         id: u64,
         backup: Box<(BucketAccess, PlainBackup)>,
     },
-    /// Provider calls; each is answered by one `Provided { id }`. They are never emitted for replayed entries.
+    /// Provider calls; each is answered by one `ProviderResult { id }`. They are never emitted for replayed entries.
     Provide {
         id: u64,
         call: ProviderCall,
         /// The value of `secret::PROVIDER`.
         script: Option<super::projects::secret::SecretValue>,
     },
-    /// Tell the node with this id and address to open or close a disk; answered by one `Provided { id }`.
+    /// Tell the node with this id and address to open or close a disk; answered by one `ProviderResult { id }`.
     OrderDisk {
         id: u64,
         to: (NodeId, String),
         order: Box<DiskOrder>,
     },
-    /// One step towards a certificate; answered by one `Certified { id }`.
+    /// One step towards a certificate; answered by one `CertificateResult { id }`.
     Certify {
         id: u64,
         call: CertificateCall,
@@ -418,7 +418,7 @@ pub enum Effect {
     /// Report to the leader that this node is alive. If the leader is unknown, send the report to the addresses in `try_in_order`, one
     /// after the other, until one answers.
     Report {
-        report: Report,
+        report: NodeReport,
         try_in_order: Vec<ManagerAddress>,
         /// Nodes that may have become managers. Try them last, and only if they prove that they are managers.
         others: Vec<ManagerAddress>,
@@ -426,18 +426,18 @@ pub enum Effect {
     /// The replicated state changed up to `index`: wake its watchers, and use the new access list if there is one.
     Changed {
         index: u64,
-        access: Option<Arc<Access>>,
+        access: Option<Arc<AllowedCallers>>,
     },
     /// Save the keyring file, or delete it (`None`). This must finish before the answer to `AddMember` or `RemoveMember` is sent.
     Keyring(Option<Keyring>),
     /// Save this node's orders. Finish this before the next effect, because that effect may carry out the orders.
-    Assignment(Orders),
+    Assignment(NodeOrders),
     /// A call for the runtime.
     Task(TaskCall),
     /// The connections that this node must forward for its tasks. Replaces the previous table.
     Links(LinkTable),
     /// How this node's tasks with `sleep` stand. Sent after each change.
-    Supply(Supply),
+    Supply(SleepStatus),
     /// The logs that this node must send under its name `node`. Replaces the previous orders.
     Drains {
         node: String,
@@ -461,11 +461,11 @@ pub enum Effect {
     /// End the executors of running script calls, because their answers are no longer needed. If `project` is set, only that project's
     /// calls end, because its modules changed. If it is `None`, all calls end, because this node no longer leads.
     ScriptEnd {
-        project: Option<Project>,
+        project: Option<ProjectName>,
     },
     /// A line for the log.
     Log {
-        level: Level,
+        level: LogLevel,
         text: String,
     },
     /// End the process for the reason in `why`. If `failed` is set, the exit code is 2.
@@ -501,7 +501,7 @@ pub enum ProviderCall {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
+pub enum LogLevel {
     Info,
     Warn,
     Error,
@@ -509,11 +509,11 @@ pub enum Level {
 
 /// One durable transaction. Applied in this order: seat, snapshot, entries, hard state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Batch {
+pub struct StorageBatch {
     /// Before the transaction, make a durable copy of the store in the folder `SET_ASIDE`.
     pub sets_aside: bool,
     /// Take a new Raft seat (this deletes all Raft data of an earlier seat), or leave the current one.
-    pub seat: Option<Seat>,
+    pub seat: Option<RaftSeat>,
     /// Replaces the snapshot and drops all entries up to its index (all entries, if `reset_log`).
     pub snapshot: Option<SnapshotRecord>,
     /// Entries to write, ascending and without gaps. Stored entries at or after the first one's index are dropped first.
@@ -523,7 +523,7 @@ pub struct Batch {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seat {
+pub enum RaftSeat {
     Take(MemberId),
     Leave,
 }
@@ -548,7 +548,7 @@ pub struct LogRecord {
 
 /// What the store contained when the process started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Restored {
+pub struct StoredState {
     pub member: Option<MemberId>,
     pub snapshot: Option<SnapshotRecord>,
     pub entries: Vec<LogRecord>,
@@ -572,7 +572,7 @@ pub struct Keyring {
     pub epoch: u32,
     /// The new CA's keys, while the CA is being replaced.
     #[n(4)]
-    pub next: Option<NextKeys>,
+    pub next: Option<NextCaKeys>,
 }
 
 impl core::fmt::Debug for Keyring {
@@ -583,12 +583,12 @@ impl core::fmt::Debug for Keyring {
 
 /// The nodes and administrators that may connect to this node. Drivers check certificates against this list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Access {
+pub struct AllowedCallers {
     /// Each node's id, its raw ed25519 public key, and whether it is a manager now (voter or learner). A node without Raft data knows only
     /// the managers, from the last answer to its report.
     pub nodes: Vec<(NodeId, Vec<u8>, bool)>,
     pub removed: Vec<NodeId>,
     /// The leader, to which a follower forwards requests.
     pub leader: Option<(NodeId, String)>,
-    pub authorities: Authorities,
+    pub authorities: TrustedCas,
 }

@@ -7,9 +7,9 @@ use super::{
     },
     cluster::{
         admin::Admins,
-        authority::{Authorities, NextKeys, Stage},
+        authority::{NextCaKeys, RotationStage, TrustedCas},
         node::{NodeRecord, Role, TaskUsers},
-        token::{ShownToken, TokenLabels, TokenRecord},
+        token::{PresentedToken, TokenLabels, TokenRecord},
     },
     command::Command,
     event::Event,
@@ -17,31 +17,31 @@ use super::{
     network::{certificate::CertificateView, open_port::OpenPort},
     problem::Problem,
     projects::{
-        permissions::Rights,
+        permissions::Permissions,
         plan_line::PlannedChange,
-        project::Project,
+        project::ProjectName,
         secret::{SecretValue, TaskSecrets},
-        version::{Draft, PlanOf, VersionView},
+        version::{PlanSubject, VersionDraft, VersionView},
     },
-    refusal::Reason,
+    refusal::RefusalReason,
     services::{
         image::ImageView,
         runner::OldProcess,
         service_record::ServiceRecord,
-        task::{Orders, TaskNumber, TaskRecord},
+        task::{NodeOrders, TaskNumber, TaskRecord},
     },
-    topic::Topic,
+    topic::CommandTopic,
     volumes::{
         backup_options::PlainBackup,
         copy_progress::CopyProgress,
         disk::{DiskRecord, WantedDisks},
         local_files::WantedFiles,
-        volume::{GivenUpVolume, LeftCopies, VolumeView},
+        volume::{OrphanedCopies, TrashedVolume, VolumeView},
     },
 };
 pub use super::{
     cluster::state_comparison::LogPosition,
-    report::{LogFacts, ManagerAddress, Report},
+    report::{LogFacts, ManagerAddress, NodeReport},
 };
 use alloc::{
     boxed::Box,
@@ -59,7 +59,7 @@ pub enum Principal {
     /// No certificate: may only join.
     Joiner,
     /// A client whose certificate allows it only to apply this project, with these rights.
-    Deploy(Project, Option<Rights>),
+    Deploy(ProjectName, Option<Permissions>),
     /// A client whose certificate allows it only to watch the cluster.
     Reader,
     /// A node that asks for one of its tasks (`model::projects::key_socket`).
@@ -67,7 +67,7 @@ pub enum Principal {
     /// A project's script on the leader of this term: the script's writes take effect only in that term.
     Script {
         term: u64,
-        project: Project,
+        project: ProjectName,
     },
 }
 
@@ -75,7 +75,7 @@ pub enum Principal {
 pub enum Request {
     Write {
         id: RequestId,
-        op: Op,
+        op: WriteOp,
     },
     /// Linearizable unless `stale`.
     Read {
@@ -84,28 +84,28 @@ pub enum Request {
     },
     /// A node asks to join, with a token.
     Join {
-        token: ShownToken,
-        node: super::command::Joiner,
+        token: PresentedToken,
+        node: super::command::JoiningNode,
     },
     /// Whether a `Join` by this node with this token would succeed. Changes nothing and is never forwarded.
     Invited {
-        token: ShownToken,
+        token: PresentedToken,
         node: NodeId,
     },
     /// Whether the holder of this token may fetch a program. Never forwarded, and does not use up the token.
     Fetch {
-        token: ShownToken,
+        token: PresentedToken,
     },
     /// A node's report about itself.
-    Report(Report),
+    Report(NodeReport),
     /// What would change in a project with another version. The leader runs `configure` and records its calls without carrying them out.
     Plan {
-        project: Project,
-        of: PlanOf,
+        project: ProjectName,
+        of: PlanSubject,
     },
     /// Evaluates an expression against the live cluster, on the leader, as a project's script.
     Eval {
-        project: Project,
+        project: ProjectName,
         expression: String,
     },
     /// Recover the cluster on this node, without the managers in `lost`, which are gone for good. If the list is empty, the answer only
@@ -128,7 +128,7 @@ pub enum Request {
     /// The login that a project uses for a registry (`Image::registry`), from this manager's copy of the state. Only the daemon itself may
     /// ask.
     RegistryLogin {
-        project: Project,
+        project: ProjectName,
         host: String,
     },
     /// A secret of a script's own project, for a header of `fetch`. Only scripts may ask.
@@ -141,7 +141,7 @@ pub enum Request {
 
 /// A change that a client asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Op {
+pub enum WriteOp {
     /// A command that enters the log unchanged. `Command::topic` decides which clients may request it. Most commands may be proposed only
     /// by the leader.
     Command(Command),
@@ -167,40 +167,46 @@ pub enum Op {
     },
     /// Replace the active CA with a new one. The value holds the new CA's keys, which were made for this request. The leader first sends
     /// the keys to all managers.
-    CaRotate(Box<NextKeys>),
+    CaRotate(Box<NextCaKeys>),
     /// The programs from before the upgrade are no longer needed, so newer commands may enter the log. The leader decides which kinds to
     /// allow.
     UpgradeFinish,
     /// Sets a secret. The leader encrypts the value.
     SecretSet {
-        project: Project,
+        project: ProjectName,
         name: String,
         value: SecretValue,
     },
     SecretsSet {
-        project: Project,
+        project: ProjectName,
         values: BTreeMap<String, SecretValue>,
     },
     /// Stores a version. The leader encrypts its secrets.
     Apply {
-        project: Project,
-        draft: Box<Draft>,
+        project: ProjectName,
+        draft: Box<VersionDraft>,
     },
     /// The leader encrypts `secrets` into `run`.
     Run {
-        project: Project,
-        run: Box<super::projects::change::Run>,
+        project: ProjectName,
+        run: Box<super::projects::change::RunRequest>,
         secrets: BTreeMap<String, SecretValue>,
     },
 }
 
-impl Op {
-    pub fn topic(&self) -> Topic {
+impl WriteOp {
+    pub fn topic(&self) -> CommandTopic {
         match self {
-            Op::Command(command) => command.topic(),
-            Op::Apply { project, .. } => Topic::Modules(project.clone()),
-            Op::TokenCreate { .. } | Op::NodeRemove(_) | Op::NodeDrain { .. } | Op::NodePrefer { .. } => Topic::Cluster,
-            Op::CaRotate(_) | Op::UpgradeFinish | Op::SecretSet { .. } | Op::SecretsSet { .. } | Op::Run { .. } => Topic::Cluster,
+            WriteOp::Command(command) => command.topic(),
+            WriteOp::Apply { project, .. } => CommandTopic::Modules(project.clone()),
+            WriteOp::TokenCreate { .. } | WriteOp::NodeRemove(_) | WriteOp::NodeDrain { .. } | WriteOp::NodePrefer { .. } => {
+                CommandTopic::Cluster
+            }
+            WriteOp::CaRotate(_)
+            | WriteOp::UpgradeFinish
+            | WriteOp::SecretSet { .. }
+            | WriteOp::SecretsSet { .. }
+            | WriteOp::Run { .. } => CommandTopic::Cluster,
         }
     }
 }
@@ -225,23 +231,23 @@ pub enum Query {
     Member,
     /// `ProjectKey` and `ProjectKeys` read the keys of any project. `KvGet` and `KvList` read only the keys of the first project.
     ProjectKey {
-        project: Project,
+        project: ProjectName,
         key: String,
     },
     ProjectKeys {
-        project: Project,
+        project: ProjectName,
         prefix: String,
         after: String,
         limit: u32,
     },
     Admins,
     /// The status without the data of other projects.
-    ProjectStatus(Project),
+    ProjectStatus(ProjectName),
     /// The secrets of a project, without their values.
-    Secrets(Project),
+    Secrets(ProjectName),
     /// The stored versions of a project, oldest first.
-    History(Project),
-    Deploy(Project),
+    History(ProjectName),
+    Deploy(ProjectName),
     /// For Docker's API.
     Containers,
 }
@@ -250,11 +256,11 @@ pub enum Query {
 pub enum Answer {
     Written {
         index: u64,
-        result: Written,
+        result: WriteResult,
     },
     Read {
         index: u64,
-        view: View,
+        view: QueryResult,
     },
     /// The client must send its request to `leader`. `leader` may be the node that sent this answer, if it has only just begun to lead. The
     /// client must then ask it again.
@@ -262,16 +268,16 @@ pub enum Answer {
         leader: NodeId,
         address: String,
     },
-    /// The node was admitted: sign a certificate for its key, using the time stamp in the `Admission`.
-    Joined(Admission),
+    /// The node was admitted: sign a certificate for its key, using the time stamp in the `JoinAdmission`.
+    Joined(JoinAdmission),
     Reported {
         leader: NodeId,
         leader_address: String,
-        managers: Vec<Peer>,
+        managers: Vec<ManagerContact>,
         removed: Vec<NodeId>,
         /// The tasks that the reporting node must run or stop.
-        orders: Box<Orders>,
-        authorities: Authorities,
+        orders: Box<NodeOrders>,
+        authorities: TrustedCas,
         /// The Raft seat that the node reported, if that seat is no longer in the group. The node must then give the seat up.
         leave_seat: Option<MemberId>,
         /// The leader cannot connect to the node. The node must therefore connect to the managers, which then send their requests over
@@ -282,10 +288,10 @@ pub enum Answer {
     /// A member that knows no leader sends this in reply to a node's report. It contains the newest known address of each member. If the
     /// reporting node is itself a leader, it always gets this answer, but without addresses.
     Leaderless {
-        members: Vec<Peer>,
+        members: Vec<ManagerContact>,
         log: LogFacts,
     },
-    Planned(Box<Plan>),
+    Planned(Box<ApplyPlan>),
     /// The printed value of an expression, or the script's error.
     Evaluated {
         value: String,
@@ -312,19 +318,19 @@ pub enum Answer {
     Refused {
         code: &'static str,
         why: String,
-        reason: Option<Box<Reason>>,
+        reason: Option<Box<RefusalReason>>,
     },
 }
 
-impl From<Reason> for Answer {
-    fn from(reason: Reason) -> Answer {
+impl From<RefusalReason> for Answer {
+    fn from(reason: RefusalReason) -> Answer {
         Answer::Refused { code: reason.refusal_code(), why: alloc::format!("{reason}"), reason: Some(Box::new(reason)) }
     }
 }
 
 /// What applying the version in `Request::Plan` would change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct ApplyPlan {
     pub changes: Vec<PlannedChange>,
     pub users: Vec<UserChange>,
     /// Why the script has failed, or why the cluster would refuse what it declares.
@@ -345,7 +351,7 @@ pub struct Plan {
     /// `nodes.max` after the change.
     pub nodes_max: Option<u32>,
     pub disks: WantedDisks,
-    /// The images for `Draft::images`. `None`: the upgrade is not finished, so the cluster takes no `Op::Apply`.
+    /// The images for `VersionDraft::images`. `None`: the upgrade is not finished, so the cluster takes no `WriteOp::Apply`.
     pub images: Option<BTreeMap<String, Digest>>,
     /// The services of `Scope::only`, by their full names. `None`: the upgrade is not finished, so a `Scope` has no effect.
     pub chosen: Option<BTreeMap<String, super::services::service::ServiceSpec>>,
@@ -374,7 +380,7 @@ pub struct RecoverView {
 
 /// A manager, as other nodes need to know it: its address, and the key that proves its identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct ManagerContact {
     pub node: NodeId,
     /// `host:port`.
     pub address: String,
@@ -383,7 +389,7 @@ pub struct Peer {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Written {
+pub enum WriteResult {
     Done,
     TokenCreated {
         id: String,
@@ -398,7 +404,7 @@ pub enum Written {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admission {
+pub struct JoinAdmission {
     pub node: NodeId,
     pub cluster: ClusterId,
     pub cluster_name: String,
@@ -407,11 +413,11 @@ pub struct Admission {
     /// identical certificate.
     pub stamp_ms: u64,
     pub ca: Vec<u8>,
-    pub managers: Vec<Peer>,
+    pub managers: Vec<ManagerContact>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum View {
+pub enum QueryResult {
     Status(alloc::boxed::Box<StatusView>),
     Kv {
         value: Option<Vec<u8>>,
@@ -483,8 +489,8 @@ pub struct StatusView {
     /// The live nodes that this leader cannot connect to, each with the reason.
     pub unreachable: BTreeMap<NodeId, String>,
     pub volumes: Vec<VolumeView>,
-    pub given_up_volumes: Vec<GivenUpVolume>,
-    pub left_copies: Vec<LeftCopies>,
+    pub given_up_volumes: Vec<TrashedVolume>,
+    pub left_copies: Vec<OrphanedCopies>,
     /// The declared sizes of the volumes above, by their names.
     pub volume_sizes: BTreeMap<String, u64>,
     /// The disks of the volumes above, by the volumes' numbers.
@@ -510,14 +516,14 @@ pub struct WrongClock {
 /// The progress of a CA replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RotationView {
-    pub stage: Stage,
+    pub stage: RotationStage,
     /// Names of the nodes and machines that are not ready for the next stage.
     pub waits_for: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProjectView {
-    pub project: Project,
+    pub project: ProjectName,
     /// The version of the active modules. `applied` is the version whose `configure` was last applied. In both fields, 0 means none.
     pub version: u64,
     pub applied: u64,

@@ -1,6 +1,6 @@
 //! Why the cluster refuses a request.
 //!
-//! Each refusal has one of the [`CODES`]. If a caller can act on names or limits, it has a [`Reason`] too.
+//! Each refusal has one of the [`CODES`]. If a caller can act on names or limits, it has a [`RefusalReason`] too.
 
 use super::base::codes::coded;
 use alloc::string::String;
@@ -42,7 +42,7 @@ pub const CODES: [&str; 30] = [
 
 coded! {
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub enum Reason {
+    pub enum RefusalReason {
         NoNode = "no_node" { node: String },
         NoInstance = "no_instance" { instance: String },
         NoService = "no_service" { service: String },
@@ -73,9 +73,9 @@ coded! {
     }
 }
 
-use Reason::*;
+use RefusalReason::*;
 
-impl Reason {
+impl RefusalReason {
     /// One of the [`CODES`].
     pub fn refusal_code(&self) -> &'static str {
         match self {
@@ -98,7 +98,7 @@ impl Reason {
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for RefusalReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             NoNode { node } => write!(f, "no node `{node}`"),

@@ -5,19 +5,19 @@ use super::{
     base::ids::{MemberId, NodeId},
     cluster::{
         authority::CertificateStatus,
-        condition::Condition,
+        condition::NodeCondition,
         node::TaskUsers,
-        share::Offer,
+        share::ShareOffer,
         state_comparison::{LogPosition, StateFacts},
     },
     network::table::NetworkLimit,
-    services::{docker::DockerSeen, runner::OldProcess, task::TaskSeen},
+    services::{docker::DockerObservation, runner::OldProcess, task::TaskReport},
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct NodeReport {
     pub node: NodeId,
     /// A random number that changes with each start of the process.
     pub boot: u64,
@@ -28,14 +28,14 @@ pub struct Report {
     /// The Raft seat that the node has.
     pub member: Option<MemberId>,
     /// Every task on the node, in its current state.
-    pub tasks: Vec<TaskSeen>,
+    pub tasks: Vec<TaskReport>,
     /// A moving average of how long the node waited for its reports to be answered, in milliseconds; `None` before the first answer.
     pub round_trip_ms: Option<u32>,
     pub certificate_status: CertificateStatus,
     /// What the node's wall clock shows. Older builds do not send this field, in which case it is 0.
     pub wall_ms: u64,
     pub task_users: TaskUsers,
-    /// The rule of the machine's time zone (see `Zone::parse`). An empty string means UTC.
+    /// The rule of the machine's time zone (see `ZoneRules::parse`). An empty string means UTC.
     pub time_zone: String,
     /// Empty: an earlier release does not say.
     pub architecture: String,
@@ -57,12 +57,12 @@ pub struct Report {
     pub lacks_memory_controller: bool,
     /// The edition of the tables that the node has (`Tables`).
     pub tables: Option<u64>,
-    pub offer: Box<Offer>,
+    pub offer: Box<ShareOffer>,
     pub old_processes: Vec<OldProcess>,
     pub network_limits: Vec<NetworkLimit>,
-    pub conditions: Vec<Condition>,
+    pub conditions: Vec<NodeCondition>,
     /// `None`: the node does not know yet.
-    pub docker: Option<Box<DockerSeen>>,
+    pub docker: Option<Box<DockerObservation>>,
     /// Only members have a state.
     pub state: Option<Box<StateFacts>>,
 }

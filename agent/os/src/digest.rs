@@ -62,14 +62,14 @@ impl Hasher {
 }
 
 /// Computes the SHA-256 of everything that is read through it.
-pub struct Hashing<R> {
+pub struct HashingReader<R> {
     from: R,
     hash: Context,
 }
 
-impl<R: Read> Hashing<R> {
-    pub fn new(from: R) -> Hashing<R> {
-        Hashing { from, hash: Context::new(&SHA256) }
+impl<R: Read> HashingReader<R> {
+    pub fn new(from: R) -> HashingReader<R> {
+        HashingReader { from, hash: Context::new(&SHA256) }
     }
 
     /// The digest of what was read so far.
@@ -78,7 +78,7 @@ impl<R: Read> Hashing<R> {
     }
 }
 
-impl<R: Read> Read for Hashing<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(into)?;
         self.hash.update(&into[..read]);

@@ -48,7 +48,7 @@ fn memory_field(name: &str) -> u64 {
 
 /// The processor time that this machine has used since it booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Busy {
+pub struct CpuTimes {
     /// The number of processors in the machine. This process may be allowed to use fewer: see [`cpus`].
     pub cpus: u32,
     /// The busy time, summed over all processors, in microseconds.
@@ -56,13 +56,13 @@ pub struct Busy {
 }
 
 /// The machine's processor time from proc_stat(5).
-pub fn busy() -> Busy {
+pub fn busy() -> CpuTimes {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let cpus = stat.lines().filter(|line| line.starts_with("cpu")).count().saturating_sub(1);
     // The columns are: user, nice, system, idle, iowait, irq, softirq, steal.
     let ticks: Vec<u64> = stat.lines().next().unwrap_or_default().split_whitespace().filter_map(|word| word.parse().ok()).take(8).collect();
     let idle = [3, 4].iter().filter_map(|index| ticks.get(*index)).sum::<u64>();
-    Busy { cpus: cpus as u32, busy_us: ticks.iter().sum::<u64>().saturating_sub(idle) * TICK_US }
+    CpuTimes { cpus: cpus as u32, busy_us: ticks.iter().sum::<u64>().saturating_sub(idle) * TICK_US }
 }
 
 #[cfg(test)]

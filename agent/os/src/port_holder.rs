@@ -48,23 +48,23 @@ pub fn sockets(udp: bool) -> impl Iterator<Item = Socket> {
 
 /// A program that listens on a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Holder {
+pub enum PortHolder {
     /// Usually it belongs to another Unix user.
     Unknown,
     Disco(u32),
     Other(u32, String),
 }
 
-impl Holder {
+impl PortHolder {
     /// `None`: nothing listens there. Of several programs, Disco counts last, because it may have the port for the other family.
-    pub fn of(address: SocketAddr, udp: bool) -> Option<Holder> {
+    pub fn of(address: SocketAddr, udp: bool) -> Option<PortHolder> {
         let fits = |own: IpAddr| address.is_ipv6() || own.is_ipv4() || own.is_unspecified();
         let listening = sockets(udp).filter(|socket| socket.overlaps(address) && fits(socket.address.ip()) && (udp || socket.listens));
         let inodes: Vec<u64> = listening.map(|socket| socket.inode).collect();
-        inodes.into_iter().filter_map(|inode| Holder::of_socket(inode, udp)).min_by_key(|holder| matches!(holder, Holder::Disco(_)))
+        inodes.into_iter().filter_map(|inode| PortHolder::of_socket(inode, udp)).min_by_key(|holder| matches!(holder, PortHolder::Disco(_)))
     }
 
-    fn of_socket(inode: u64, udp: bool) -> Option<Holder> {
+    fn of_socket(inode: u64, udp: bool) -> Option<PortHolder> {
         let name = format!("socket:[{inode}]");
         let mut processes = fs::read_dir("/proc").ok()?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
         let has_socket = |pid: &u32| {
@@ -73,21 +73,21 @@ impl Holder {
         };
         let Some(pid) = processes.find(has_socket) else {
             // It may have closed the socket meanwhile.
-            return sockets(udp).any(|socket| socket.inode == inode).then_some(Holder::Unknown);
+            return sockets(udp).any(|socket| socket.inode == inode).then_some(PortHolder::Unknown);
         };
         let (name, words) = (fs::read_to_string(format!("/proc/{pid}/comm")).ok()?, fs::read(format!("/proc/{pid}/cmdline")).ok()?);
         let is_disco = name.trim() == "disco-relay" || words.split(|byte| *byte == 0).next().is_some_and(|word| word.ends_with(b"discod"));
-        Some(if is_disco { Holder::Disco(pid) } else { Holder::Other(pid, name.trim().into()) })
+        Some(if is_disco { PortHolder::Disco(pid) } else { PortHolder::Other(pid, name.trim().into()) })
     }
 }
 
 /// Like `nginx (process 12)`.
-impl fmt::Display for Holder {
+impl fmt::Display for PortHolder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Holder::Unknown => f.write_str("another program"),
-            Holder::Disco(pid) => write!(f, "discod (process {pid})"),
-            Holder::Other(pid, name) => write!(f, "{name} (process {pid})"),
+            PortHolder::Unknown => f.write_str("another program"),
+            PortHolder::Disco(pid) => write!(f, "discod (process {pid})"),
+            PortHolder::Other(pid, name) => write!(f, "{name} (process {pid})"),
         }
     }
 }
@@ -96,7 +96,7 @@ impl fmt::Display for Holder {
 pub fn explain(error: io::Error, port: u16) -> io::Error {
     match error.kind() {
         ErrorKind::AddrInUse => {
-            let holder = Holder::of(([0_u16; 8], port).into(), false).unwrap_or(Holder::Unknown);
+            let holder = PortHolder::of(([0_u16; 8], port).into(), false).unwrap_or(PortHolder::Unknown);
             io::Error::new(ErrorKind::AddrInUse, format!("{holder} uses it"))
         }
         _ => error,

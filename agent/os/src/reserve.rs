@@ -16,11 +16,11 @@ use std::{
 const PIECE_BYTES: u64 = DISK_RESERVE_BYTES / 32;
 
 #[derive(Clone, Debug)]
-pub struct Reserve(PathBuf);
+pub struct DiskReserve(PathBuf);
 
-impl Reserve {
-    pub fn of(folder: &Path) -> Reserve {
-        Reserve(folder.join("reserve"))
+impl DiskReserve {
+    pub fn of(folder: &Path) -> DiskReserve {
+        DiskReserve(folder.join("reserve"))
     }
 
     fn open(&self) -> Option<(File, u64)> {

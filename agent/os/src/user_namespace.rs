@@ -11,7 +11,7 @@
 use super::user;
 use crate::{
     syscall,
-    syscall::{Apart, Fork, HeldChild, Program, Status, wait_for},
+    syscall::{ChildStatus, Fork, HeldChild, IsolationOptions, Program, wait_for},
 };
 use std::{
     env,
@@ -84,14 +84,14 @@ impl From<IdsError> for String {
 }
 
 /// The id ranges of this process's user, and the programs that map them into a process's user namespace.
-pub struct Ids {
+pub struct IdRanges {
     tables: [(Kind, PathBuf, Vec<String>); 2],
 }
 
-impl Ids {
+impl IdRanges {
     /// # Errors
     /// The user has too few ids, or a program is missing. The message names a command that fixes the problem.
-    pub fn find() -> Result<Ids, IdsError> {
+    pub fn find() -> Result<IdRanges, IdsError> {
         let (uid, gid) = (syscall::effective_uid(), rustix::process::getegid().as_raw());
         let name = user::find(&uid.to_string()).map(|user| user.name).or_else(|_| env::var("USER")).unwrap_or_else(|_| uid.to_string());
         let table = |kind: Kind, own| {
@@ -99,7 +99,7 @@ impl Ids {
             let program = find_program(kind.program).ok_or(IdsError::NoProgram(kind.program))?;
             Ok::<_, IdsError>((kind, program, table(own, &ranges)))
         };
-        Ok(Ids { tables: [table(USERS, uid)?, table(GROUPS, gid)?] })
+        Ok(IdRanges { tables: [table(USERS, uid)?, table(GROUPS, gid)?] })
     }
 
     /// Writes the tables of ids for the process `pid`, which is in a new user namespace. Call this before the process runs another program,
@@ -120,9 +120,9 @@ impl Ids {
 /// Finds our user's id ranges, and maps them into the user namespace of the process `pid`.
 ///
 /// # Errors
-/// As [`Ids::find`] and [`Ids::give`].
+/// As [`IdRanges::find`] and [`IdRanges::give`].
 pub fn map(pid: u32) -> Result<(), IdsError> {
-    Ids::find()?.give(pid)
+    IdRanges::find()?.give(pid)
 }
 
 impl Kind {
@@ -215,7 +215,7 @@ pub fn become_root() -> io::Result<()> {
     drop(go);
     let status = wait_for(outside);
     entered.map_err(|error| forbidden().map_or(error, io::Error::other))?;
-    if status == Some(Status::Code(0)) { Ok(()) } else { Err(io::Error::other("cannot map the ids from /etc/subuid and /etc/subgid")) }
+    if status == Some(ChildStatus::Code(0)) { Ok(()) } else { Err(io::Error::other("cannot map the ids from /etc/subuid and /etc/subgid")) }
 }
 
 /// Deletes a folder, even if files in it are owned by ids from /etc/subuid. Does nothing if there is no such folder.
@@ -244,7 +244,7 @@ fn delete_as_root(folder: &Path) -> io::Result<()> {
         identity: None,
         nice: 0,
         terminal: false,
-        apart: Some(Apart {
+        apart: Some(IsolationOptions {
             file: Arc::new(File::open(rm)?.into()),
             control: null.try_clone()?.into(),
             namespaces: NEW_USER.cast_unsigned(),

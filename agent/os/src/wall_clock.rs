@@ -1,6 +1,6 @@
 //! The machine's wall clock.
 
-use disco_model::services::schedule::Zone;
+use disco_model::services::schedule::ZoneRules;
 use std::{
     env, fs,
     path::Path,
@@ -23,7 +23,7 @@ pub fn zone_rule() -> String {
 fn rule_of(zone: &str) -> String {
     let file = fs::read(Path::new("/usr/share/zoneinfo").join(zone.trim_start_matches(':'))).unwrap_or_else(|_| zone.into());
     let rule = String::from_utf8_lossy(file.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default());
-    if rule != "UTC0" && Zone::parse(&rule).is_ok() { rule.into_owned() } else { String::new() }
+    if rule != "UTC0" && ZoneRules::parse(&rule).is_ok() { rule.into_owned() } else { String::new() }
 }
 
 #[cfg(test)]

@@ -8,13 +8,13 @@
 use super::{
     admin_id,
     identity::{Identity, Subject},
-    trust::Trust,
+    trust::TlsTrust,
     wall_ms,
 };
 use disco_model::{
     base::ids::{ClusterId, NodeId},
     cluster::admin::NotAdmitted,
-    io::Access,
+    io::AllowedCallers,
     query::Principal,
 };
 use proto::Caller;
@@ -24,14 +24,14 @@ use std::sync::Arc;
 pub struct CallerVerifier {
     cluster: ClusterId,
     /// The trusted CAs, and the node list.
-    trust: Arc<Trust>,
+    trust: Arc<TlsTrust>,
     /// The only user besides root who may use `control.sock`.
     own_uid: u32,
 }
 
 /// An accepted caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admitted {
+pub struct AdmittedCaller {
     /// The identity under which the caller sends requests.
     pub principal: Principal,
     /// Whether the caller is a node that is a manager now.
@@ -69,17 +69,17 @@ pub enum Refusal {
 impl CallerVerifier {
     /// The node list is empty until the first call of `update`. Until then, the only accepted callers are administrators, joining nodes
     /// and, on `control.sock`, root and `own_uid`.
-    pub fn new(cluster: ClusterId, trust: Arc<Trust>, own_uid: u32) -> CallerVerifier {
+    pub fn new(cluster: ClusterId, trust: Arc<TlsTrust>, own_uid: u32) -> CallerVerifier {
         CallerVerifier { cluster, trust, own_uid }
     }
 
     /// Replaces the lists (`Effect::Changed`).
-    pub fn update(&self, access: Arc<Access>) {
+    pub fn update(&self, access: Arc<AllowedCallers>) {
         self.trust.know_nodes(access);
     }
 
     /// The current lists.
-    pub fn access(&self) -> Arc<Access> {
+    pub fn access(&self) -> Arc<AllowedCallers> {
         self.trust.nodes()
     }
 
@@ -87,15 +87,15 @@ impl CallerVerifier {
     ///
     /// # Errors
     /// The caller is refused and may do nothing here.
-    pub fn check(&self, caller: &Caller) -> Result<Admitted, Refusal> {
+    pub fn check(&self, caller: &Caller) -> Result<AdmittedCaller, Refusal> {
         if let Some(uid) = caller.uid {
             return match uid == 0 || uid == self.own_uid {
-                true => Ok(Admitted { principal: Principal::Admin, manager: false }),
+                true => Ok(AdmittedCaller { principal: Principal::Admin, manager: false }),
                 false => Err(Refusal::OtherUser(uid)),
             };
         }
         let Some(certificate) = &caller.certificate else {
-            return Ok(Admitted { principal: Principal::Joiner, manager: false });
+            return Ok(AdmittedCaller { principal: Principal::Joiner, manager: false });
         };
         let identity = Identity::read(certificate)?;
         if identity.cluster != self.cluster {
@@ -115,20 +115,20 @@ impl CallerVerifier {
 
     /// Checks a key against the list of administrators. The list covers both full administrators and those whose certificate only allows
     /// deploying a project, or reading.
-    fn check_admin(&self, id: &str, key: &[u8], principal: Principal) -> Result<Admitted, Refusal> {
+    fn check_admin(&self, id: &str, key: &[u8], principal: Principal) -> Result<AdmittedCaller, Refusal> {
         let ids = [id.parse().unwrap_or_default(), admin_id(key)];
         let admitted = self.access().authorities.admins.as_ref().map_or(Ok(()), |admins| admins.admit(key, ids));
         admitted.map_err(|why| match why {
             NotAdmitted::Revoked => Refusal::Revoked,
             NotAdmitted::Unlisted => Refusal::Unlisted,
         })?;
-        Ok(Admitted { principal, manager: false })
+        Ok(AdmittedCaller { principal, manager: false })
     }
 
-    fn check_node(&self, node: NodeId, key: &[u8]) -> Result<Admitted, Refusal> {
+    fn check_node(&self, node: NodeId, key: &[u8]) -> Result<AdmittedCaller, Refusal> {
         let access = self.access();
         match access.nodes.iter().find(|(known, _, _)| *known == node) {
-            Some((_, known, manager)) if known == key => Ok(Admitted { principal: Principal::Node(node), manager: *manager }),
+            Some((_, known, manager)) if known == key => Ok(AdmittedCaller { principal: Principal::Node(node), manager: *manager }),
             Some(_) => Err(Refusal::OtherKey(node)),
             None if access.removed.contains(&node) => Err(Refusal::Removed(node)),
             None => Err(Refusal::Unknown(node)),
@@ -143,9 +143,9 @@ mod tests {
     use disco_model::{
         cluster::{
             admin::{AdminAccess, PublicKey},
-            authority::{Authorities, Certificate},
+            authority::{CaCertificate, TrustedCas},
         },
-        projects::{permissions::Rights, project::Project},
+        projects::{permissions::Permissions, project::ProjectName},
     };
 
     const CLUSTER: ClusterId = ClusterId(1);
@@ -160,28 +160,28 @@ mod tests {
         let other = Authority::create(ClusterId(2), wall_ms());
         let key = public_key(&new_key()).expect("a valid key");
         let other_key = public_key(&new_key()).expect("a valid key");
-        let trust = Trust::new();
+        let trust = TlsTrust::new();
         let secret = new_key();
         let shown = authority.sign_node(NodeId(9), &public_key(&secret).expect("a valid key"), 1).expect("32 bytes");
         trust.install(&shown, &secret, authority.certificate()).expect("the key belongs to the certificate");
         let verifier = CallerVerifier::new(CLUSTER, trust, 1000);
         let node = |id: u64, key: &[u8]| Some(authority.sign_node(NodeId(id), key, 1).expect("32 bytes"));
         let admin = |now_ms| Some(authority.sign_admin(&key, now_ms).expect("32 bytes"));
-        verifier.update(Arc::new(Access {
+        verifier.update(Arc::new(AllowedCallers {
             nodes: vec![(NodeId(1), key.clone(), true), (NodeId(2), key.clone(), false)],
             removed: vec![NodeId(3)],
             leader: None,
-            ..Access::default()
+            ..AllowedCallers::default()
         }));
-        let admitted = |principal, manager| Ok(Admitted { principal, manager });
+        let admitted = |principal, manager| Ok(AdmittedCaller { principal, manager });
         let deploys = |rights| {
-            let certificate = authority.sign_deploy(&key, &Project::FIRST, rights, wall_ms()).expect("32 bytes");
-            (caller(Some(certificate), None), admitted(Principal::Deploy(Project::FIRST, rights), false))
+            let certificate = authority.sign_deploy(&key, &ProjectName::FIRST, rights, wall_ms()).expect("32 bytes");
+            (caller(Some(certificate), None), admitted(Principal::Deploy(ProjectName::FIRST, rights), false))
         };
         let table = [
             deploys(None),
-            deploys(Rights::parse("")),
-            deploys(Rights::parse("run,node")),
+            deploys(Permissions::parse("")),
+            deploys(Permissions::parse("run,node")),
             (caller(authority.sign_reader(&key, wall_ms()).ok(), None), admitted(Principal::Reader, false)),
             (caller(None, None), admitted(Principal::Joiner, false)),
             (caller(None, Some(0)), admitted(Principal::Admin, false)),
@@ -209,7 +209,7 @@ mod tests {
         let authority = Authority::create(CLUSTER, wall_ms());
         let secret = new_key();
         let key = public_key(&secret).expect("a valid key");
-        let trust = Trust::new();
+        let trust = TlsTrust::new();
         let shown = authority.sign_node(NodeId(9), &key, 1).expect("32 bytes");
         trust.install(&shown, &secret, authority.certificate()).expect("the key belongs to the certificate");
         let verifier = CallerVerifier::new(CLUSTER, trust, 1000);
@@ -224,8 +224,8 @@ mod tests {
             (vec![other], vec![admin_id(&key)], false, Err(Refusal::Revoked)),
         ] {
             let admins = Some(AdminAccess { keys, revoked, unlisted });
-            let authorities = Authorities { admins, ..Authorities::default() };
-            verifier.update(Arc::new(Access { authorities, ..Access::default() }));
+            let authorities = TrustedCas { admins, ..TrustedCas::default() };
+            verifier.update(Arc::new(AllowedCallers { authorities, ..AllowedCallers::default() }));
             assert_eq!(verifier.check(&admin).map(drop), expected);
         }
     }
@@ -236,9 +236,9 @@ mod tests {
         let secret = new_key();
         let key = public_key(&secret).expect("a valid key");
         let by = |authority: &Authority| authority.sign_node(NodeId(9), &key, 1).expect("32 bytes");
-        let trusted = |some: &[&Authority]| some.iter().map(|ca| Certificate(ca.certificate().to_vec())).collect();
-        let trust = Trust::new();
-        let both = Authorities { version: 1, trusted: trusted(&[&old, &new]), ..Authorities::default() };
+        let trusted = |some: &[&Authority]| some.iter().map(|ca| CaCertificate(ca.certificate().to_vec())).collect();
+        let trust = TlsTrust::new();
+        let both = TrustedCas { version: 1, trusted: trusted(&[&old, &new]), ..TrustedCas::default() };
         trust.install_all(&[by(&old), by(&new)], &secret, both).expect("the key belongs to both certificates");
         let verifier = CallerVerifier::new(CLUSTER, Arc::clone(&trust), 1000);
         let admin = |authority: &Authority| caller(Some(authority.sign_admin(&key, wall_ms()).expect("32 bytes")), None);
@@ -247,7 +247,7 @@ mod tests {
             assert_eq!([&yesterdays, &todays].map(|admin| verifier.check(admin).is_ok()), [true; 2]);
         }
         trust
-            .learn(&Authorities { version: 2, trusted: trusted(&[&new]), ..Authorities::default() })
+            .learn(&TrustedCas { version: 2, trusted: trusted(&[&new]), ..TrustedCas::default() })
             .expect("the node has a certificate of the new authority");
         assert_eq!([&yesterdays, &todays].map(|admin| verifier.check(admin).is_ok()), [false, true]);
     }

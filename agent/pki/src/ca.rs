@@ -12,7 +12,7 @@ use disco_model::{
         ids::{ClusterId, NodeId},
         limits::{ADMIN_CERTIFICATE_TTL_MS, CERTIFICATE_BACKDATE_MS, CERTIFICATE_TTL_MS},
     },
-    projects::{permissions::Rights, project::Project},
+    projects::{permissions::Permissions, project::ProjectName},
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -109,7 +109,13 @@ impl Authority {
     ///
     /// # Errors
     /// The key is not 32 bytes long.
-    pub fn sign_deploy(&self, public_key: &[u8], project: &Project, rights: Option<Rights>, stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+    pub fn sign_deploy(
+        &self,
+        public_key: &[u8],
+        project: &ProjectName,
+        rights: Option<Permissions>,
+        stamp_ms: u64,
+    ) -> Result<Vec<u8>, PkiError> {
         let id = super::admin_id(public_key);
         let serial = [&id.0.to_be_bytes()[..], &stamp_ms.to_be_bytes()[..], project.name().as_bytes()].concat();
         let subject = Subject::Deploy(id.to_string(), project.clone(), rights);

@@ -7,7 +7,7 @@
 use super::{PkiError, new_key, pem};
 use disco_model::{
     base::{codec, codec::DecodeError},
-    cluster::authority::{Authorities, Certificate},
+    cluster::authority::{CaCertificate, TrustedCas},
     io::Keyring,
 };
 use disco_os::{plain_file, process};
@@ -100,19 +100,19 @@ impl KeyFiles {
     ///
     /// # Errors
     /// A file is missing, damaged or unreadable.
-    pub fn all_certificates(&self) -> Result<(Vec<Vec<u8>>, Authorities), FilesError> {
+    pub fn all_certificates(&self) -> Result<(Vec<Vec<u8>>, TrustedCas), FilesError> {
         let (_, _) = self.certificates()?;
         let text = self.required(CA)?;
         let all =
             |name: &'static str, text: &[u8]| pem::certificates_from_pem(text, "certificate").map_err(|error| self.damaged(name, error));
-        let trusted = all(CA, &text)?.into_iter().map(Certificate).collect();
+        let trusted = all(CA, &text)?.into_iter().map(CaCertificate).collect();
         let version = text.strip_prefix(VERSION.as_bytes()).and_then(|rest| rest.split(|byte| *byte == b'\n').next());
         let version = version.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok()).unwrap_or(0);
-        Ok((all(CERTIFICATE, &self.required(CERTIFICATE)?)?, Authorities { trusted, version, ..Authorities::default() }))
+        Ok((all(CERTIFICATE, &self.required(CERTIFICATE)?)?, TrustedCas { trusted, version, ..TrustedCas::default() }))
     }
 
     /// Saves the CAs that the node trusts. They are all in one file, so after a crash the file has either the old or the new list.
-    pub fn save_authorities(&self, known: &Authorities) -> Result<(), FilesError> {
+    pub fn save_authorities(&self, known: &TrustedCas) -> Result<(), FilesError> {
         let certificates: String = known.trusted.iter().map(|ca| pem::certificate_to_pem(&ca.0)).collect();
         self.write(CA, format!("{VERSION}{}\n{certificates}", known.version).as_bytes(), 0o644)
     }

@@ -1,17 +1,17 @@
 //! Tests with complete TLS handshakes in memory: which caller can connect to which server.
 
 use super::{
-    Authority, Expected, JoinToken, Managers, PkiError, Subject, Trust, ca_digest, check_csr, joiner_tls, new_csr, new_key, public_key,
-    wall_ms,
+    Authority, ExpectedServer, JoinToken, KnownManagers, PkiError, Subject, TlsTrust, ca_digest, check_csr, joiner_tls, new_csr, new_key,
+    public_key, wall_ms,
 };
 use disco_model::{
     base::{
         ids::{ClusterId, NodeId},
         limits::{ADMIN_CERTIFICATE_TTL_MS, CERTIFICATE_TTL_MS},
     },
-    cluster::authority::{Authorities, Certificate, NextKeys},
-    io::{Access, Keyring},
-    query::Admission,
+    cluster::authority::{CaCertificate, NextCaKeys, TrustedCas},
+    io::{AllowedCallers, Keyring},
+    query::JoinAdmission,
 };
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, Error, ServerConfig, ServerConnection,
@@ -23,34 +23,34 @@ use std::sync::Arc;
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 
-fn node(authority: &Authority, id: u64, stamp_ms: u64) -> Arc<Trust> {
+fn node(authority: &Authority, id: u64, stamp_ms: u64) -> Arc<TlsTrust> {
     let key = new_key();
     let certificate = authority.sign_node(NodeId(id), &public_key(&key).expect("a valid key"), stamp_ms).expect("32 bytes");
     installed(authority, &certificate, &key)
 }
 
-fn manager(authority: &Authority, id: u64, stamp_ms: u64) -> Arc<Trust> {
+fn manager(authority: &Authority, id: u64, stamp_ms: u64) -> Arc<TlsTrust> {
     let trust = node(authority, id, stamp_ms);
     trust.set_keyring(Some(&keyring(authority))).expect("the keys belong to the certificate");
     trust
 }
 
-fn admin(authority: &Authority, now_ms: u64) -> Arc<Trust> {
+fn admin(authority: &Authority, now_ms: u64) -> Arc<TlsTrust> {
     let key = new_key();
     let certificate = authority.sign_admin(&public_key(&key).expect("a valid key"), now_ms).expect("32 bytes");
     installed(authority, &certificate, &key)
 }
 
-fn installed(authority: &Authority, certificate: &[u8], key: &[u8]) -> Arc<Trust> {
-    let trust = Trust::new();
+fn installed(authority: &Authority, certificate: &[u8], key: &[u8]) -> Arc<TlsTrust> {
+    let trust = TlsTrust::new();
     trust.install(certificate, key, authority.certificate()).expect("the keys belong to the certificate");
     trust
 }
 
-/// Returns an `Expected` that accepts only this server's node.
-fn itself(server: &Trust) -> Expected {
+/// Returns an `ExpectedServer` that accepts only this server's node.
+fn itself(server: &TlsTrust) -> ExpectedServer {
     match server.identity().expect("a certificate is installed").subject {
-        Subject::Node(node) => Expected::Node(node),
+        Subject::Node(node) => ExpectedServer::Node(node),
         other => panic!("expected a node, but found {other}"),
     }
 }
@@ -98,8 +98,8 @@ fn only_nodes_and_administrators_of_the_cluster_can_connect() {
     let forged = Authority::create(CLUSTER, now);
     let server = manager(&ours, 1, now);
     let long_ago = now - 2 * CERTIFICATE_TTL_MS;
-    let with = |caller: Arc<Trust>| caller.client_tls(Expected::Node(NodeId(1)));
-    let sees_ours = |stranger: &Arc<Trust>| {
+    let with = |caller: Arc<TlsTrust>| caller.client_tls(ExpectedServer::Node(NodeId(1)));
+    let sees_ours = |stranger: &Arc<TlsTrust>| {
         // This client trusts our CA but presents a foreign certificate, so only the server's check can fail.
         let shown = Arc::clone(&with(Arc::clone(stranger)).client_auth_cert_resolver);
         let mut tls = (*with(Arc::clone(&server))).clone();
@@ -118,7 +118,7 @@ fn only_nodes_and_administrators_of_the_cluster_can_connect() {
         ),
         (
             "another node than expected",
-            node(&ours, 2, now).client_tls(Expected::Node(NodeId(9))),
+            node(&ours, 2, now).client_tls(ExpectedServer::Node(NodeId(9))),
             Err("client: node 0000000000000001 answered, but node 0000000000000009 was expected"),
         ),
         (
@@ -153,11 +153,11 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
     let now = wall_ms();
     let ours = Authority::create(CLUSTER, now);
     let (caller, boss, worker) = (node(&ours, 7, now), manager(&ours, 1, now), node(&ours, 2, now));
-    let listed = |ids: &[u64]| Expected::Listed(Managers::new(ids.iter().copied().map(NodeId).collect()));
+    let listed = |ids: &[u64]| ExpectedServer::Listed(KnownManagers::new(ids.iter().copied().map(NodeId).collect()));
     let no_manager = Err("client: node 0000000000000002 does not prove that it is a manager");
     let table = [
-        ("a manager", Expected::Manager(None), &boss, Ok(())),
-        ("a manager by name", Expected::Manager(Some(NodeId(1))), &boss, Ok(())),
+        ("a manager", ExpectedServer::Manager(None), &boss, Ok(())),
+        ("a manager by name", ExpectedServer::Manager(Some(NodeId(1))), &boss, Ok(())),
         ("a manager in the list", listed(&[1, 3]), &boss, Ok(())),
         ("a manager before there is a list", listed(&[]), &boss, Ok(())),
         (
@@ -166,12 +166,12 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
             &boss,
             Err("client: node 0000000000000001 is not one of the managers that this folder knows"),
         ),
-        ("a worker as itself", Expected::Node(NodeId(2)), &worker, Ok(())),
-        ("a worker as a manager", Expected::Manager(None), &worker, no_manager),
-        ("a worker as the manager that it says it is", Expected::Manager(Some(NodeId(2))), &worker, no_manager),
+        ("a worker as itself", ExpectedServer::Node(NodeId(2)), &worker, Ok(())),
+        ("a worker as a manager", ExpectedServer::Manager(None), &worker, no_manager),
+        ("a worker as the manager that it says it is", ExpectedServer::Manager(Some(NodeId(2))), &worker, no_manager),
         ("a worker that was a manager", listed(&[1, 2]), &worker, no_manager),
         ("a worker before there is a list", listed(&[]), &worker, no_manager),
-        ("a worker towards a joiner", Expected::Manager(None), &worker, no_manager),
+        ("a worker towards a joiner", ExpectedServer::Manager(None), &worker, no_manager),
     ];
     for (who, expected, server, outcome) in table {
         let found = handshake(caller.client_tls(expected), server.server_tls()).map(drop);
@@ -182,17 +182,20 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
 
     // The node list overrides the certificate.
     let boss_key = boss.identity().expect("a certificate is installed").public_key;
-    let lists = |nodes, removed| caller.know_nodes(Arc::new(Access { nodes, removed, ..Access::default() }));
+    let lists = |nodes, removed| caller.know_nodes(Arc::new(AllowedCallers { nodes, removed, ..AllowedCallers::default() }));
     let reached = |expected| handshake(caller.client_tls(expected), boss.server_tls()).is_ok();
     lists(vec![(NodeId(1), boss_key, true)], vec![]);
-    assert!(reached(Expected::Node(NodeId(1))) && reached(Expected::Manager(None)));
+    assert!(reached(ExpectedServer::Node(NodeId(1))) && reached(ExpectedServer::Manager(None)));
     lists(vec![(NodeId(1), vec![0; 32], true)], vec![]);
-    assert!(!reached(Expected::Node(NodeId(1))) && !reached(Expected::Manager(None)), "a key not in the node list must be refused");
+    assert!(
+        !reached(ExpectedServer::Node(NodeId(1))) && !reached(ExpectedServer::Manager(None)),
+        "a key not in the node list must be refused"
+    );
     lists(vec![], vec![NodeId(1)]);
-    assert!(!reached(Expected::Manager(None)), "a removed node must be refused");
+    assert!(!reached(ExpectedServer::Manager(None)), "a removed node must be refused");
 
     // When it expects a manager of an earlier release, the client pins the key of the first server that answers.
-    let first = Expected::Unproven(Managers::new(vec![NodeId(2)]), Arc::default());
+    let first = ExpectedServer::Unproven(KnownManagers::new(vec![NodeId(2)]), Arc::default());
     assert!(handshake(caller.client_tls(first.clone()), worker.server_tls()).is_ok());
     assert!(
         handshake(caller.client_tls(first.clone()), node(&ours, 2, now).server_tls()).is_err(),
@@ -201,7 +204,7 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
     // A node that is no longer a manager immediately stops showing the manager's certificate.
     boss.set_keyring(None).expect("removing the keyring succeeds");
     lists(vec![], vec![]);
-    assert!(reached(Expected::Node(NodeId(1))) && !reached(Expected::Manager(None)));
+    assert!(reached(ExpectedServer::Node(NodeId(1))) && !reached(ExpectedServer::Manager(None)));
 }
 
 #[test]
@@ -224,7 +227,7 @@ fn a_renewed_certificate_is_shown_through_the_same_settings() {
     let now = wall_ms();
     let authority = Authority::create(CLUSTER, now);
     let (server, client) = (node(&authority, 1, now), node(&authority, 2, now - CERTIFICATE_TTL_MS * 3 / 4));
-    let (server_tls, client_tls) = (server.server_tls(), client.client_tls(Expected::Node(NodeId(1))));
+    let (server_tls, client_tls) = (server.server_tls(), client.client_tls(ExpectedServer::Node(NodeId(1))));
     let before = handshake(Arc::clone(&client_tls), Arc::clone(&server_tls))
         .expect("the handshake succeeds")
         .expect("the caller shows a certificate");
@@ -250,18 +253,18 @@ fn keyring(authority: &Authority) -> Keyring {
 fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
     let now = wall_ms();
     let (old, new) = (Authority::create(CLUSTER, now), Authority::create(CLUSTER, now));
-    let trusted = |authorities: &[&Authority]| authorities.iter().map(|a| Certificate(a.certificate().to_vec())).collect();
-    let list_of = |authorities: &[&Authority], certify, version| Authorities {
+    let trusted = |authorities: &[&Authority]| authorities.iter().map(|a| CaCertificate(a.certificate().to_vec())).collect();
+    let list_of = |authorities: &[&Authority], certify, version| TrustedCas {
         trusted: trusted(authorities),
         certify,
         version,
         show_newest: version == 3,
         admins: None,
     };
-    let gets_through = |from: &Arc<Trust>, to: &Arc<Trust>| handshake(from.client_tls(itself(to)), to.server_tls()).is_ok();
+    let gets_through = |from: &Arc<TlsTrust>, to: &Arc<TlsTrust>| handshake(from.client_tls(itself(to)), to.server_tls()).is_ok();
     let (manager, peer, behind) = (node(&old, 1, now), node(&old, 2, now), node(&old, 3, now));
     let mut keys = keyring(&old);
-    keys.next = Some(NextKeys { ca: new.certificate().to_vec(), ca_key: new.key(), join_key: vec![1; 32], term: 1 });
+    keys.next = Some(NextCaKeys { ca: new.certificate().to_vec(), ca_key: new.key(), join_key: vec![1; 32], term: 1 });
 
     for trust in [&manager, &peer] {
         assert_eq!(trust.learn(&list_of(&[&old, &new], false, 1)), Ok(true));
@@ -315,7 +318,7 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
     assert!(matches!(manager.install_renewed(&late), Err(PkiError::NotSigned(_))));
     let (key, known) = (new_key(), list_of(&[&new], false, 4));
     let of = |ca: &Authority| ca.sign_node(NodeId(9), &public_key(&key).expect("a valid key"), now).expect("32 bytes");
-    let restarted = Trust::new();
+    let restarted = TlsTrust::new();
     restarted.install_all(&[of(&old), of(&new)], &key, known.clone()).expect("one of the certificates is valid");
     assert_eq!(restarted.certificates(), Some((known, vec![of(&new)])));
 }
@@ -324,7 +327,7 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
 fn an_admission_gives_the_same_bytes_from_every_manager() {
     let authority = Authority::create(CLUSTER, wall_ms());
     let key = new_key();
-    let admission = Admission {
+    let admission = JoinAdmission {
         node: NodeId(7),
         cluster: CLUSTER,
         cluster_name: "home".into(),
@@ -355,7 +358,7 @@ fn files_that_do_not_belong_together_are_refused_and_change_nothing() {
     let (ours, theirs) = (Authority::create(CLUSTER, now), Authority::create(ClusterId(0xc2), now));
     let key = new_key();
     let certificate = ours.sign_node(NodeId(1), &public_key(&key).expect("a valid key"), now).expect("32 bytes");
-    let trust = Trust::new();
+    let trust = TlsTrust::new();
     assert!(trust.install(&certificate, &new_key(), ours.certificate()).is_err());
     assert!(trust.install(&certificate, &key, theirs.certificate()).is_err());
     // A different CA with the same name did not sign the certificate, so this pair must be refused.
@@ -367,7 +370,7 @@ fn files_that_do_not_belong_together_are_refused_and_change_nothing() {
     assert_eq!(trust.identity(), None);
     assert!(Authority::open(&theirs.key(), ours.certificate()).is_err());
     assert!(Authority::open(&ours.key(), &certificate).is_err());
-    assert!(handshake(node(&ours, 1, now).client_tls(Expected::Node(NodeId(1))), trust.server_tls()).is_err(), "no certificate yet");
+    assert!(handshake(node(&ours, 1, now).client_tls(ExpectedServer::Node(NodeId(1))), trust.server_tls()).is_err(), "no certificate yet");
 }
 
 #[test]

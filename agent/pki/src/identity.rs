@@ -10,7 +10,7 @@
 use super::PkiError;
 use disco_model::{
     base::ids::{ClusterId, NodeId},
-    projects::{permissions::Rights, project::Project},
+    projects::{permissions::Permissions, project::ProjectName},
 };
 use std::fmt;
 use x509_parser::{extensions::GeneralName, prelude::X509Certificate};
@@ -26,7 +26,7 @@ pub enum Subject {
     Admin(String),
     /// The owner of a deploy certificate, who may apply this project and do nothing else. The text is the id in the certificate. Older
     /// releases do not know this form of name and refuse the certificate.
-    Deploy(String, Project, Option<Rights>),
+    Deploy(String, ProjectName, Option<Permissions>),
     /// The owner of a certificate for monitoring. The text is the id in the certificate.
     Read(String),
 }
@@ -141,7 +141,7 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
     let subject = match (parts.next()?, parts.next()?) {
         ("node", node) => Subject::Node(node.parse().ok()?),
         ("admin", name) if is_id(name) => Subject::Admin(name.to_owned()),
-        ("deploy", name) if is_id(name) => Subject::Deploy(name.to_owned(), Project::parse(parts.next()?)?, rights(parsed)),
+        ("deploy", name) if is_id(name) => Subject::Deploy(name.to_owned(), ProjectName::parse(parts.next()?)?, rights(parsed)),
         ("read", name) if is_id(name) => Subject::Read(name.to_owned()),
         _ => return None,
     };
@@ -149,11 +149,11 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
 }
 
 /// A permission that only a later release knows allows nothing here.
-fn rights(parsed: &X509Certificate<'_>) -> Option<Rights> {
+fn rights(parsed: &X509Certificate<'_>) -> Option<Permissions> {
     let unit = parsed.subject().iter_organizational_unit().next()?;
     let words = unit.as_str().ok().and_then(|unit| unit.strip_prefix(ALLOW)).unwrap_or_default().split(',');
-    let known: Vec<&str> = words.filter(|word| Rights::parse(word).is_some()).collect();
-    Some(Rights::parse(&known.join(",")).unwrap_or_default())
+    let known: Vec<&str> = words.filter(|word| Permissions::parse(word).is_some()).collect();
+    Some(Permissions::parse(&known.join(",")).unwrap_or_default())
 }
 
 fn is_id(name: &str) -> bool {

@@ -28,7 +28,7 @@ mod token;
 mod trust;
 mod verify;
 
-pub use access::{Admitted, CallerVerifier, Refusal};
+pub use access::{AdmittedCaller, CallerVerifier, Refusal};
 pub use ca::Authority;
 pub(crate) use ca::ca_cluster;
 pub use compat::sent_token;
@@ -36,9 +36,9 @@ pub use csr::{check_csr, new_csr, new_key, public_key};
 pub use error::PkiError;
 pub use files::{FilesError, ImageFiles, KeyFiles};
 pub use identity::{Identity, Subject};
-pub use server_identity::{Expected, Managers};
-pub use token::{BadToken, FetchPass, JoinToken, Purpose, TokenProof};
-pub use trust::Trust;
+pub use server_identity::{ExpectedServer, KnownManagers};
+pub use token::{BadToken, FetchToken, JoinToken, SignaturePurpose, TokenProof};
+pub use trust::TlsTrust;
 pub use verify::{CaDigest, joiner_tls};
 
 use disco_model::base::ids::{AdminId, NodeId};

@@ -23,33 +23,33 @@
 //! | a node that calls a registry or an ACME CA | `drivers/images`, `drivers/acme` | as above, or by a configured CA |
 
 use super::{Identity, PkiError, Subject};
-use disco_model::{base::ids::NodeId, io::Access};
+use disco_model::{base::ids::NodeId, io::AllowedCallers};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 /// Which server a caller accepts.
 #[derive(Clone, Debug)]
-pub enum Expected {
+pub enum ExpectedServer {
     /// Only the given node. If the caller's node list has a key for that node, the server must present that key.
     Node(NodeId),
     /// Any manager, or only the given one. The caller need not know the manager's key.
     Manager(Option<NodeId>),
     /// One of the managers listed in the user's `.disco` folder.
-    Listed(Managers),
+    Listed(KnownManagers),
     /// Like `Listed`, but for managers of release 69c97c8, whose certificates do not say that they are managers. The caller must check
     /// that the server is a manager before it sends any other request. To keep that check valid, every later handshake must show the same
     /// key as the first one.
-    Unproven(Managers, Arc<OnceLock<Vec<u8>>>),
+    Unproven(KnownManagers, Arc<OnceLock<Vec<u8>>>),
 }
 
 /// The managers listed in the user's `.disco` folder. While the list is empty, any manager is accepted.
 /// Clones share the list, so connections see its changes.
 #[derive(Clone, Debug, Default)]
-pub struct Managers(Arc<RwLock<Vec<NodeId>>>);
+pub struct KnownManagers(Arc<RwLock<Vec<NodeId>>>);
 
-impl Managers {
+impl KnownManagers {
     /// A list of these managers.
-    pub fn new(nodes: Vec<NodeId>) -> Managers {
-        Managers(Arc::new(RwLock::new(nodes)))
+    pub fn new(nodes: Vec<NodeId>) -> KnownManagers {
+        KnownManagers(Arc::new(RwLock::new(nodes)))
     }
 
     /// Replaces the list.
@@ -63,22 +63,22 @@ impl Managers {
     }
 }
 
-impl Expected {
+impl ExpectedServer {
     /// Checks the server's certificate, which TLS has already verified. `known` is the cluster's node list, or empty if the caller has
     /// none.
-    pub(super) fn check(&self, found: &Identity, known: &Access) -> Result<(), PkiError> {
+    pub(super) fn check(&self, found: &Identity, known: &AllowedCallers) -> Result<(), PkiError> {
         let Subject::Node(node) = found.subject else { return Err(PkiError::NotANode) };
         let must_be_manager = match self {
-            Expected::Node(expected) | Expected::Manager(Some(expected)) if *expected != node => {
+            ExpectedServer::Node(expected) | ExpectedServer::Manager(Some(expected)) if *expected != node => {
                 return Err(PkiError::OtherNode { found: node, expected: *expected });
             }
-            Expected::Node(_) => false,
-            Expected::Manager(_) => true,
-            Expected::Listed(managers) => {
+            ExpectedServer::Node(_) => false,
+            ExpectedServer::Manager(_) => true,
+            ExpectedServer::Listed(managers) => {
                 managers.check(node)?;
                 true
             }
-            Expected::Unproven(managers, first) => {
+            ExpectedServer::Unproven(managers, first) => {
                 managers.check(node)?;
                 if *first.get_or_init(|| found.public_key.clone()) != found.public_key {
                     return Err(PkiError::OtherKey(node));

@@ -4,13 +4,13 @@
 //! itself is never sent: its SHA-256 is the seed of an ed25519 key pair, and the node signs its request with that key. The signature is
 //! valid for one connection only. So a fake server learns nothing that it could use elsewhere.
 //!
-//! A machine without the disco program downloads it with a [`FetchPass`]. The pass is another signature made with the token's key. It is
+//! A machine without the disco program downloads it with a [`FetchToken`]. The pass is another signature made with the token's key. It is
 //! plain text, so a shell script can send it in an HTTP header. It allows only the download of programs.
 
 use super::sha256;
 use disco_model::cluster::{
-    authority::Certificate,
-    token::{ShownToken, TokenKey},
+    authority::CaCertificate,
+    token::{PresentedToken, TokenKey},
 };
 use proto::Session;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
@@ -36,24 +36,24 @@ pub struct BadToken;
 /// A signature by a token's key pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenProof {
-    pub shown: ShownToken,
+    pub shown: PresentedToken,
     pub signature: Vec<u8>,
 }
 
 /// What a signature allows. The signature covers the CA's digest, so it is invalid in another cluster.
 #[derive(Clone, Copy)]
-pub enum Purpose<'a> {
+pub enum SignaturePurpose<'a> {
     /// This join request, on this connection.
     Join { session: &'a Session, request: &'a [u8] },
     /// Downloading programs, as long as the token is valid.
     Fetch,
 }
 
-impl Purpose<'_> {
+impl SignaturePurpose<'_> {
     fn message(self, ca_digest: &[u8; 32]) -> Vec<u8> {
         match self {
-            Purpose::Join { session, request } => [b"disco join 1\0", &ca_digest[..], session, request].concat(),
-            Purpose::Fetch => [b"disco fetch 1\0", &ca_digest[..]].concat(),
+            SignaturePurpose::Join { session, request } => [b"disco join 1\0", &ca_digest[..], session, request].concat(),
+            SignaturePurpose::Fetch => [b"disco fetch 1\0", &ca_digest[..]].concat(),
         }
     }
 }
@@ -70,19 +70,19 @@ impl JoinToken {
     }
 
     /// Signs for this purpose, which proves the possession of the token.
-    pub fn sign(&self, purpose: Purpose<'_>) -> TokenProof {
+    pub fn sign(&self, purpose: SignaturePurpose<'_>) -> TokenProof {
         let signature = self.pair().sign(&purpose.message(&self.ca_digest)).as_ref().to_vec();
-        TokenProof { shown: ShownToken::new(&self.secret, self.key()), signature }
+        TokenProof { shown: PresentedToken::new(&self.secret, self.key()), signature }
     }
 
     /// A pass with which a new machine can download the program before it joins.
-    pub fn fetch_pass(&self) -> FetchPass {
-        FetchPass(self.sign(Purpose::Fetch))
+    pub fn fetch_pass(&self) -> FetchToken {
+        FetchToken(self.sign(SignaturePurpose::Fetch))
     }
 
     /// Returns the token with its `sent` flag set. The flag means that the request contained the secret itself. See [`crate::sent_token`].
-    pub fn sent(&self) -> ShownToken {
-        ShownToken { sent: true, ..ShownToken::new(&self.secret, self.key()) }
+    pub fn sent(&self) -> PresentedToken {
+        PresentedToken { sent: true, ..PresentedToken::new(&self.secret, self.key()) }
     }
 
     fn pair(&self) -> Ed25519KeyPair {
@@ -92,33 +92,33 @@ impl JoinToken {
 
 impl TokenProof {
     /// Returns the token if the signature is valid for the token's key, this purpose and one of these CAs.
-    pub fn check(self, authorities: &[Certificate], purpose: Purpose<'_>) -> Option<ShownToken> {
+    pub fn check(self, authorities: &[CaCertificate], purpose: SignaturePurpose<'_>) -> Option<PresentedToken> {
         let key = UnparsedPublicKey::new(&ED25519, &self.shown.key.0);
-        let is_for = |ca: &Certificate| key.verify(&purpose.message(&sha256(&ca.0)), &self.signature).is_ok();
+        let is_for = |ca: &CaCertificate| key.verify(&purpose.message(&sha256(&ca.0)), &self.signature).is_ok();
         authorities.iter().any(is_for).then_some(self.shown)
     }
 }
 
 /// `DISCOFETCH1-<launch>-<key>-<signature>`, for the `Authorization` header of an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FetchPass(pub TokenProof);
+pub struct FetchToken(pub TokenProof);
 
-impl fmt::Display for FetchPass {
+impl fmt::Display for FetchToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let TokenProof { shown, signature } = &self.0;
         write!(f, "DISCOFETCH1-{}-{}-{}", shown.launch, hex::encode(&shown.key.0), hex::encode(signature))
     }
 }
 
-impl FromStr for FetchPass {
+impl FromStr for FetchToken {
     type Err = BadToken;
 
-    fn from_str(text: &str) -> Result<FetchPass, BadToken> {
+    fn from_str(text: &str) -> Result<FetchToken, BadToken> {
         let mut parts = text.strip_prefix("DISCOFETCH1-").ok_or(BadToken)?.splitn(3, '-');
         let mut next = || parts.next().ok_or(BadToken);
         let (launch, key, signature) = (next()?, bytes::<32>(next()?)?, bytes::<64>(next()?)?);
-        let shown = ShownToken { key: TokenKey(key.to_vec()), launch: launch.to_owned(), sent: false };
-        Ok(FetchPass(TokenProof { shown, signature: signature.to_vec() }))
+        let shown = PresentedToken { key: TokenKey(key.to_vec()), launch: launch.to_owned(), sent: false };
+        Ok(FetchToken(TokenProof { shown, signature: signature.to_vec() }))
     }
 }
 
@@ -189,26 +189,26 @@ mod tests {
 
     #[test]
     fn a_proof_is_valid_only_for_its_cluster_connection_request_and_purpose() {
-        let (ours, theirs) = (Certificate(b"our CA".to_vec()), Certificate(b"their CA".to_vec()));
+        let (ours, theirs) = (CaCertificate(b"our CA".to_vec()), CaCertificate(b"their CA".to_vec()));
         let secret = "l1.2a.0123456789";
         let token = JoinToken::new(sha256(&ours.0), secret.into());
-        let join = |session, request| Purpose::Join { session, request };
+        let join = |session, request| SignaturePurpose::Join { session, request };
         let proof = token.sign(join(&[1; 32], b"let me in"));
-        let holds = |ca: &Certificate, purpose| proof.clone().check(std::slice::from_ref(ca), purpose).is_some();
+        let holds = |ca: &CaCertificate, purpose| proof.clone().check(std::slice::from_ref(ca), purpose).is_some();
         assert!(holds(&ours, join(&[1; 32], b"let me in")));
         assert!(!holds(&theirs, join(&[1; 32], b"let me in")), "a proof must be invalid in another cluster");
         assert!(!holds(&ours, join(&[2; 32], b"let me in")), "a proof must be invalid on another connection");
         assert!(!holds(&ours, join(&[1; 32], b"let her in")), "a proof must be invalid for another request");
-        assert!(!holds(&ours, Purpose::Fetch));
+        assert!(!holds(&ours, SignaturePurpose::Fetch));
         // Two CAs are trusted while one replaces the other.
-        assert_eq!(proof.check(&[theirs, ours.clone()], join(&[1; 32], b"let me in")), Some(ShownToken::new(secret, key_of(secret))));
+        assert_eq!(proof.check(&[theirs, ours.clone()], join(&[1; 32], b"let me in")), Some(PresentedToken::new(secret, key_of(secret))));
 
         let pass = token.fetch_pass();
-        let read: FetchPass = pass.to_string().parse().expect("the text is valid");
+        let read: FetchToken = pass.to_string().parse().expect("the text is valid");
         assert_eq!(read, pass);
         assert!(!pass.to_string().contains("0123456789"));
         assert_eq!(read.0.clone().check(std::slice::from_ref(&ours), join(&[0; 32], b"")), None, "a pass must not allow joining");
-        assert_eq!(read.0.check(&[ours], Purpose::Fetch).map(|shown| shown.launch).as_deref(), Some("l1.2a"));
-        assert_eq!(crate::sent_token(secret), ShownToken { sent: true, ..ShownToken::new(secret, key_of(secret)) });
+        assert_eq!(read.0.check(&[ours], SignaturePurpose::Fetch).map(|shown| shown.launch).as_deref(), Some("l1.2a"));
+        assert_eq!(crate::sent_token(secret), PresentedToken { sent: true, ..PresentedToken::new(secret, key_of(secret)) });
     }
 }

@@ -13,10 +13,10 @@ use super::{
 };
 use disco_model::{
     base::ids::{ClusterId, NodeId},
-    cluster::authority::{Authorities, Certificate, CertificateStatus, NextKeys},
-    io::{Access, Keyring},
-    projects::{permissions::Rights, project::Project},
-    query::Admission,
+    cluster::authority::{CaCertificate, CertificateStatus, NextCaKeys, TrustedCas},
+    io::{AllowedCallers, Keyring},
+    projects::{permissions::Permissions, project::ProjectName},
+    query::JoinAdmission,
 };
 use rustls::{
     SignatureScheme,
@@ -37,21 +37,21 @@ use webpki::KeyUsage;
 
 /// This node's certificates and key, the cluster's CAs, and (with a keyring) the CA keys to sign with.
 #[derive(Default)]
-pub struct Trust {
-    shown: RwLock<Option<Arc<Shown>>>,
+pub struct TlsTrust {
+    shown: RwLock<Option<Arc<PresentedCertificate>>>,
     /// The CAs whose private keys this node holds.
     signers: RwLock<Vec<Arc<Authority>>>,
     /// The nodes and their keys, as far as this process knows them.
-    nodes: RwLock<Arc<Access>>,
+    nodes: RwLock<Arc<AllowedCallers>>,
     /// See `refuse_unproven`.
     refuses_unproven: AtomicBool,
 }
 
-struct Shown {
+struct PresentedCertificate {
     /// The content of the newest certificate.
     identity: Identity,
     cluster: ClusterId,
-    known: Authorities,
+    known: TrustedCas,
     anchors: Vec<CertificateDer<'static>>,
     key: Vec<u8>,
     /// This node's certificates, at most one from each CA, sorted by the CA's index in `anchors`.
@@ -67,15 +67,15 @@ struct Shown {
     checked_admin: Mutex<Option<Arc<[u8]>>>,
 }
 
-impl std::fmt::Debug for Trust {
+impl std::fmt::Debug for TlsTrust {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Trust(..)")
     }
 }
 
-impl Trust {
+impl TlsTrust {
     /// Starts empty: until `install`, it shows no certificate and accepts none.
-    pub fn new() -> Arc<Trust> {
+    pub fn new() -> Arc<TlsTrust> {
         Arc::default()
     }
 
@@ -93,7 +93,7 @@ impl Trust {
     /// # Errors
     /// One of them is damaged, the key is not the certificate's, or the CA did not sign the certificate. Then nothing has changed.
     pub fn install(&self, certificate: &[u8], key: &[u8], ca: &[u8]) -> Result<(), PkiError> {
-        let known = Authorities { trusted: vec![Certificate(ca.to_vec())], ..Authorities::default() };
+        let known = TrustedCas { trusted: vec![CaCertificate(ca.to_vec())], ..TrustedCas::default() };
         self.install_all(&[certificate.to_vec()], key, known)
     }
 
@@ -102,8 +102,8 @@ impl Trust {
     /// removing the certificate that the CA had issued to this node.
     ///
     /// # Errors
-    /// As [`Trust::install`].
-    pub fn install_all(&self, certificates: &[Vec<u8>], key: &[u8], known: Authorities) -> Result<(), PkiError> {
+    /// As [`TlsTrust::install`].
+    pub fn install_all(&self, certificates: &[Vec<u8>], key: &[u8], known: TrustedCas) -> Result<(), PkiError> {
         let none = |what: &'static str| PkiError::Damaged { what, why: "there is none".into() };
         let cluster = ca_cluster(&known.trusted.first().ok_or(none("CA certificate"))?.0)?;
         if let Some(other) = known.trusted.iter().map(|ca| ca_cluster(&ca.0)).find(|found| *found != Ok(cluster)) {
@@ -137,7 +137,7 @@ impl Trust {
         let chain = vec![CertificateDer::from(leaf), anchors[shows].clone()];
         let as_server = Arc::new(CertifiedKey::new(chain, signing.clone()));
         let as_client = Arc::new(CertifiedKey::new(vec![CertificateDer::from(last.clone())], signing));
-        let shown = Shown {
+        let shown = PresentedCertificate {
             identity,
             cluster,
             known,
@@ -171,10 +171,10 @@ impl Trust {
     ///
     /// # Errors
     /// A CA is damaged or belongs to another cluster, or none of the CAs signed a certificate of this node. Then nothing has changed.
-    pub fn learn(&self, authorities: &Authorities) -> Result<bool, PkiError> {
+    pub fn learn(&self, authorities: &TrustedCas) -> Result<bool, PkiError> {
         let shown = self.shown()?;
         // Leave out the list of administrators. `CallerVerifier` uses that list, but no certificate of this node depends on it.
-        let authorities = &Authorities { admins: None, ..authorities.clone() };
+        let authorities = &TrustedCas { admins: None, ..authorities.clone() };
         if authorities.trusted.is_empty() || authorities.version < shown.known.version || *authorities == shown.known {
             return Ok(false);
         }
@@ -187,12 +187,12 @@ impl Trust {
     }
 
     /// The certificates of the CAs that this process trusts.
-    pub fn authorities(&self) -> Vec<Certificate> {
+    pub fn authorities(&self) -> Vec<CaCertificate> {
         self.shown().map(|shown| shown.known.trusted.clone()).unwrap_or_default()
     }
 
     /// The trusted CAs and this node's certificates (DER), the newest last.
-    pub fn certificates(&self) -> Option<(Authorities, Vec<Vec<u8>>)> {
+    pub fn certificates(&self) -> Option<(TrustedCas, Vec<Vec<u8>>)> {
         self.shown().ok().map(|shown| (shown.known.clone(), shown.certificates()))
     }
 
@@ -250,12 +250,12 @@ impl Trust {
     }
 
     /// Replaces the node list with a newer one.
-    pub(crate) fn know_nodes(&self, access: Arc<Access>) {
+    pub(crate) fn know_nodes(&self, access: Arc<AllowedCallers>) {
         *self.nodes.write().unwrap_or_else(PoisonError::into_inner) = access;
     }
 
     /// The current node list.
-    pub fn nodes(&self) -> Arc<Access> {
+    pub fn nodes(&self) -> Arc<AllowedCallers> {
         Arc::clone(&self.nodes.read().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -263,13 +263,13 @@ impl Trust {
     ///
     /// # Errors
     /// This process does not belong to a cluster.
-    pub fn new_keys(&self) -> Result<NextKeys, PkiError> {
+    pub fn new_keys(&self) -> Result<NextCaKeys, PkiError> {
         let authority = Authority::create(self.shown()?.cluster, wall_ms());
         let join_key = super::random_bytes::<32>().to_vec();
-        Ok(NextKeys { ca: authority.certificate().to_vec(), ca_key: authority.key(), join_key, term: 0 })
+        Ok(NextCaKeys { ca: authority.certificate().to_vec(), ca_key: authority.key(), join_key, term: 0 })
     }
 
-    /// The certificate (DER) of the active CA (see `Shown::in_force`); empty if there is none yet.
+    /// The certificate (DER) of the active CA (see `PresentedCertificate::in_force`); empty if there is none yet.
     pub fn ca(&self) -> Vec<u8> {
         self.shown().map(|shown| shown.anchors[shown.in_force()].to_vec()).unwrap_or_default()
     }
@@ -282,8 +282,8 @@ impl Trust {
     /// A certificate request (DER) to renew this node's certificate. Returns `None` if no renewal is due. A renewal is due after two thirds
     /// of the certificate's life, or when this node needs a certificate from a new CA.
     pub fn renewal(&self) -> Option<Vec<u8>> {
-        let newest = |shown: &Shown| shown.leaves.iter().any(|(place, _)| place + 1 == shown.anchors.len());
-        let due = |shown: &Arc<Shown>| shown.identity.is_due(wall_ms()) || shown.known.certify && !newest(shown);
+        let newest = |shown: &PresentedCertificate| shown.leaves.iter().any(|(place, _)| place + 1 == shown.anchors.len());
+        let due = |shown: &Arc<PresentedCertificate>| shown.identity.is_due(wall_ms()) || shown.known.certify && !newest(shown);
         let shown = self.shown().ok().filter(due)?;
         super::new_csr(&shown.key).ok()
     }
@@ -292,7 +292,7 @@ impl Trust {
     ///
     /// # Errors
     /// This node holds no keyring.
-    pub fn certify(&self, admission: &Admission) -> Result<Vec<u8>, PkiError> {
+    pub fn certify(&self, admission: &JoinAdmission) -> Result<Vec<u8>, PkiError> {
         self.signer(false)?.sign_node(admission.node, &admission.public_key, admission.stamp_ms)
     }
 
@@ -328,7 +328,13 @@ impl Trust {
     ///
     /// # Errors
     /// This node holds no keyring.
-    pub fn sign_deploy(&self, public_key: &[u8], project: &Project, rights: Option<Rights>, stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+    pub fn sign_deploy(
+        &self,
+        public_key: &[u8],
+        project: &ProjectName,
+        rights: Option<Permissions>,
+        stamp_ms: u64,
+    ) -> Result<Vec<u8>, PkiError> {
         self.signer(true)?.sign_deploy(public_key, project, rights, stamp_ms)
     }
 
@@ -361,7 +367,7 @@ impl Trust {
         Ok((shown.anchors.clone(), shown.cluster))
     }
 
-    fn shown(&self) -> Result<Arc<Shown>, PkiError> {
+    fn shown(&self) -> Result<Arc<PresentedCertificate>, PkiError> {
         self.shown.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(PkiError::NoCluster)
     }
 
@@ -376,7 +382,7 @@ impl Trust {
     }
 }
 
-impl Shown {
+impl PresentedCertificate {
     /// Returns the index of the active CA. During a replacement, the old CA stays active until the cluster tells servers to present
     /// certificates of the new CA (`show_newest`).
     fn in_force(&self) -> usize {
@@ -399,7 +405,7 @@ fn not_signed() -> PkiError {
 
 /// Gives TLS the current certificate at each handshake.
 #[derive(Debug)]
-pub(super) struct CurrentCertificate(pub Arc<Trust>);
+pub(super) struct CurrentCertificate(pub Arc<TlsTrust>);
 
 impl ResolvesServerCert for CurrentCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {

@@ -6,11 +6,11 @@
 //! let such callers do nothing but join.
 
 use super::{
-    Expected, PkiError, ca_cluster, ca_digest,
+    ExpectedServer, PkiError, ca_cluster, ca_digest,
     check::{ALGORITHMS, check},
-    trust::{CurrentCertificate, Trust},
+    trust::{CurrentCertificate, TlsTrust},
 };
-use disco_model::io::Access;
+use disco_model::io::AllowedCallers;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError, ServerConfig, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -30,14 +30,14 @@ pub fn joiner_tls(ca: CaDigest) -> Arc<ClientConfig> {
     proto::client_config(None, Arc::new(ByDigest(ca))).expect("this can only fail if a client key is given")
 }
 
-impl Trust {
+impl TlsTrust {
     /// TLS settings for the listening sockets.
-    pub fn server_tls(self: &Arc<Trust>) -> Arc<ServerConfig> {
+    pub fn server_tls(self: &Arc<TlsTrust>) -> Arc<ServerConfig> {
         proto::server_config(Arc::new(CurrentCertificate(Arc::clone(self))), Arc::new(Clients(Arc::clone(self))))
     }
 
     /// TLS settings for connections to a node of the cluster.
-    pub fn client_tls(self: &Arc<Trust>, expected: Expected) -> Arc<ClientConfig> {
+    pub fn client_tls(self: &Arc<TlsTrust>, expected: ExpectedServer) -> Arc<ClientConfig> {
         let servers = Servers { trust: Arc::clone(self), expected };
         proto::client_config_with(Arc::new(CurrentCertificate(Arc::clone(self))), Arc::new(servers))
     }
@@ -52,7 +52,7 @@ fn refused(error: PkiError) -> Error {
 
 /// Checks the certificates of callers.
 #[derive(Debug)]
-pub(super) struct Clients(pub Arc<Trust>);
+pub(super) struct Clients(pub Arc<TlsTrust>);
 
 impl ClientCertVerifier for Clients {
     fn client_auth_mandatory(&self) -> bool {
@@ -100,8 +100,8 @@ impl ClientCertVerifier for Clients {
 /// Checks the certificate of the called server: it must be the expected node of the cluster.
 #[derive(Debug)]
 pub(super) struct Servers {
-    pub trust: Arc<Trust>,
-    pub expected: Expected,
+    pub trust: Arc<TlsTrust>,
+    pub expected: ExpectedServer,
 }
 
 impl Servers {
@@ -120,7 +120,7 @@ impl ByDigest {
     fn check(&self, certificate: &CertificateDer<'_>, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), PkiError> {
         let ca = chain.iter().find(|shown| ca_digest(shown) == self.0).ok_or(PkiError::OtherCa)?;
         let found = check(certificate, std::slice::from_ref(ca), ca_cluster(ca)?, KeyUsage::server_auth(), now)?;
-        Expected::Manager(None).check(&found, &Access::default())
+        ExpectedServer::Manager(None).check(&found, &AllowedCallers::default())
     }
 }
 

@@ -51,7 +51,7 @@ impl InstanceFile {
 }
 
 /// What a new folder contains.
-pub(crate) struct Contents<'a> {
+pub(crate) struct FolderContents<'a> {
     pub instance_file: InstanceFile,
     pub program: &'a Path,
     pub config: String,
@@ -59,13 +59,13 @@ pub(crate) struct Contents<'a> {
 
 /// All instances of a project: `.disco/instances`.
 #[derive(Debug, Clone)]
-pub(crate) struct Instances {
+pub(crate) struct InstanceFolders {
     path: PathBuf,
 }
 
 /// One instance's folder. This value holds a lock on the folder, so that starts, stops and terminations happen one after the other.
 #[derive(Debug)]
-pub(crate) struct Folder {
+pub(crate) struct InstanceFolder {
     pub id: String,
     path: PathBuf,
     pub instance_file: InstanceFile,
@@ -82,13 +82,13 @@ fn ordinal_of(id: &str) -> Option<u32> {
     (id_of(ordinal) == id).then_some(ordinal)
 }
 
-impl Instances {
-    pub(crate) fn in_project(root: &Path) -> Instances {
-        Instances { path: root.join("instances") }
+impl InstanceFolders {
+    pub(crate) fn in_project(root: &Path) -> InstanceFolders {
+        InstanceFolders { path: root.join("instances") }
     }
 
     /// Creates the folder of an instance if it does not exist. If it exists, checks that it belongs to the operation in `contents`.
-    pub(crate) fn make(&self, contents: &Contents) -> Result<(), ProviderError> {
+    pub(crate) fn make(&self, contents: &FolderContents) -> Result<(), ProviderError> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path).map_err(file("create", &self.path))?;
         let _lock = lock(&self.path)?;
         let instance_file = &contents.instance_file;
@@ -154,7 +154,7 @@ impl Instances {
     }
 
     /// Waits for the folder's lock. `None`: there is no such instance (any more).
-    pub(crate) fn open(&self, id: &str) -> Result<Option<Folder>, ProviderError> {
+    pub(crate) fn open(&self, id: &str) -> Result<Option<InstanceFolder>, ProviderError> {
         if ordinal_of(id).is_none() {
             return Err(ProviderError::BadName { id: id.into() });
         }
@@ -174,7 +174,7 @@ impl Instances {
                 Ok(_) => {
                     let instance_file = read_about(&path)?
                         .ok_or_else(|| ProviderError::Damaged { path: path.clone(), what: "it has no instance.json".into() })?;
-                    return Ok(Some(Folder { id: id.into(), path, instance_file, _lock: locked }));
+                    return Ok(Some(InstanceFolder { id: id.into(), path, instance_file, _lock: locked }));
                 }
             }
         }
@@ -191,7 +191,7 @@ impl Instances {
     }
 
     /// Writes the tombstone: from now on the folder's operation is not launched again.
-    pub(crate) fn mark_terminated(&self, folder: &Folder) -> Result<(), ProviderError> {
+    pub(crate) fn mark_terminated(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let path = self.path.join(format!("{}.terminated", folder.id));
         process::replace(&path, folder.instance_file.operation.as_bytes(), 0o644).map_err(file("write", &path))?;
         sync(&self.path)?;
@@ -209,7 +209,7 @@ impl Instances {
     }
 
     /// Removes the folder of an instance that has a tombstone and no process.
-    pub(crate) fn remove(&self, folder: &Folder) -> Result<(), ProviderError> {
+    pub(crate) fn remove(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let old = self.path.join(format!(".{}.old", folder.id));
         remove_all(&old)?;
         fs::rename(&folder.path, &old).map_err(file("rename", &folder.path))?;
@@ -224,7 +224,7 @@ impl Instances {
     }
 }
 
-impl Folder {
+impl InstanceFolder {
     pub(crate) fn program(&self) -> PathBuf {
         self.path.join("discod")
     }

@@ -1,9 +1,9 @@
 //! The `hosts` provider: machines that exist already. Only `disco` uses this provider, because nodes are installed over SSH and cannot log
 //! in to each other. The provider cannot launch, start or end machines. It only knows where they are, and whether a node answers there.
 
-use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError};
+use super::{Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError};
 use disco_model::{
-    machines::instance::{Attached, InstanceSeen, InstanceState},
+    machines::instance::{AddressLocation, InstanceObservation, InstanceState},
     query::LaunchRequest,
 };
 use std::{
@@ -54,21 +54,21 @@ impl Provider for HostsProvider {
         Capabilities { launches: false, stops: false, attaches: false }
     }
 
-    fn launch_first(&self, _: &FirstLaunch) -> Result<Launched, ProviderError> {
+    fn launch_first(&self, _: &FirstLaunch) -> Result<LaunchedInstance, ProviderError> {
         unsupported("create machines")
     }
 
-    fn launch(&self, _: &LaunchRequest) -> Result<Launched, ProviderError> {
+    fn launch(&self, _: &LaunchRequest) -> Result<LaunchedInstance, ProviderError> {
         unsupported("create machines")
     }
 
     /// A machine whose node does not listen counts as stopped.
-    fn describe(&self) -> Result<Vec<InstanceSeen>, ProviderError> {
+    fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
         let states: Vec<InstanceState> = thread::scope(|scope| {
             let probes: Vec<_> = self.hosts.iter().map(|host| scope.spawn(|| probe(&host.address))).collect();
             probes.into_iter().map(|probe| probe.join().unwrap_or(InstanceState::Stopped)).collect()
         });
-        let seen = self.hosts.iter().zip(states).map(|(host, state)| InstanceSeen {
+        let seen = self.hosts.iter().zip(states).map(|(host, state)| InstanceObservation {
             id: host.id.clone(),
             operation: None,
             address: host.address.clone(),
@@ -95,7 +95,7 @@ impl Provider for HostsProvider {
         if self.host(id).is_err() { Ok(()) } else { unsupported("end machines") }
     }
 
-    fn attach(&self, _: &[String], _: &str) -> Result<Attached, ProviderError> {
+    fn attach(&self, _: &[String], _: &str) -> Result<AddressLocation, ProviderError> {
         unsupported("move addresses")
     }
 

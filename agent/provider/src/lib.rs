@@ -26,8 +26,8 @@ use disco_model::{
         error_chain::with_causes,
         ids::{ClusterId, OperationId},
     },
-    io::{Provided, ProviderCall},
-    machines::instance::{Attached, InstanceSeen, InstanceState},
+    io::{ProviderCall, ProviderResult},
+    machines::instance::{AddressLocation, InstanceObservation, InstanceState},
     query::LaunchRequest,
     volumes::disk::{DiskAnswer, DiskCall},
 };
@@ -44,19 +44,19 @@ pub trait Provider: Send + Sync {
     ///
     /// # Errors
     /// As [`Provider::launch`].
-    fn launch_first(&self, first: &FirstLaunch) -> Result<Launched, ProviderError>;
+    fn launch_first(&self, first: &FirstLaunch) -> Result<LaunchedInstance, ProviderError>;
 
     /// Creates and starts an instance, once per operation. A repeated call continues where the last one stopped, or has nothing left to do.
     ///
     /// # Errors
     /// The operation's instance was terminated, another launch has this ordinal, or the provider fails.
-    fn launch(&self, request: &LaunchRequest) -> Result<Launched, ProviderError>;
+    fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError>;
 
     /// All instances of this cluster, by ordinal, running or not. A new instance may be missing for a while.
     ///
     /// # Errors
     /// The provider does not answer.
-    fn describe(&self) -> Result<Vec<InstanceSeen>, ProviderError>;
+    fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError>;
 
     /// Whether an instance's daemon accepts connections but does not answer. The check takes some seconds.
     fn hangs(&self, _id: &str) -> bool {
@@ -90,7 +90,7 @@ pub trait Provider: Send + Sync {
     ///
     /// # Errors
     /// There is no such address or instance, or the provider cannot move addresses.
-    fn attach(&self, ids: &[String], address: &str) -> Result<Attached, ProviderError>;
+    fn attach(&self, ids: &[String], address: &str) -> Result<AddressLocation, ProviderError>;
 
     /// Carries out one step for the disk of a volume, as far as that is possible without waiting. A call may be repeated.
     ///
@@ -129,7 +129,7 @@ pub struct FirstLaunch {
 
 /// The instance that a launch has created.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Launched {
+pub struct LaunchedInstance {
     pub operation: OperationId,
     pub id: String,
     /// `host:port`, where other nodes reach it.
@@ -151,18 +151,19 @@ pub fn first_operation(cluster: ClusterId) -> OperationId {
 }
 
 /// Carries out a call from the leader's plan.
-pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> Provided {
-    let done = |result: Result<(), ProviderError>| result.map(|()| Provided::Done);
+pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> ProviderResult {
+    let done = |result: Result<(), ProviderError>| result.map(|()| ProviderResult::Done);
     let outcome = match call {
         ProviderCall::Launch(request) => {
-            provider.launch(request).map(|l| Provided::Launched { operation: l.operation, id: l.id, address: l.address })
+            provider.launch(request).map(|l| ProviderResult::Launched { operation: l.operation, id: l.id, address: l.address })
         }
         ProviderCall::Describe { silent } => provider.describe().map(|mut seen| {
-            let hangs =
-                |seen: &&mut InstanceSeen| seen.state == InstanceState::Running && silent.contains(&seen.id) && provider.hangs(&seen.id);
+            let hangs = |seen: &&mut InstanceObservation| {
+                seen.state == InstanceState::Running && silent.contains(&seen.id) && provider.hangs(&seen.id)
+            };
             seen.iter_mut().filter(hangs).for_each(|seen| seen.state = InstanceState::Stopped);
             let gone = silent.iter().filter(|id| !seen.iter().any(|seen| seen.id == **id) && provider.is_gone(id));
-            let ended = |id: &String| InstanceSeen {
+            let ended = |id: &String| InstanceObservation {
                 id: id.clone(),
                 operation: None,
                 address: String::new(),
@@ -172,15 +173,15 @@ pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> Provided {
                 zone: None,
             };
             let ended: Vec<_> = gone.map(ended).collect();
-            Provided::Described([seen, ended].concat())
+            ProviderResult::Described([seen, ended].concat())
         }),
         ProviderCall::Start { id } => done(provider.start(id)),
         ProviderCall::Stop { id } => done(provider.stop(id)),
         ProviderCall::Terminate { id } => done(provider.terminate(id)),
-        ProviderCall::Attach { ids, address } => provider.attach(ids, address).map(Provided::Attached),
-        ProviderCall::Disk(call) => provider.disk(call).map(Provided::Disk),
+        ProviderCall::Attach { ids, address } => provider.attach(ids, address).map(ProviderResult::Attached),
+        ProviderCall::Disk(call) => provider.disk(call).map(ProviderResult::Disk),
     };
-    outcome.unwrap_or_else(|e| Provided::Failed { final_: e.is_final(), why: e.remedy().unwrap_or_else(|| with_causes(&e)) })
+    outcome.unwrap_or_else(|e| ProviderResult::Failed { final_: e.is_final(), why: e.remedy().unwrap_or_else(|| with_causes(&e)) })
 }
 
 #[derive(Debug, thiserror::Error)]

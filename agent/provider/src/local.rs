@@ -5,8 +5,8 @@
 //! that, the child reads EOF instead, and exits. So no instance ever runs without a `pid` file.
 
 use super::{
-    Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, file, first_operation,
-    folder::{self, Contents, Folder, InstanceFile, Instances},
+    Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError, file, first_operation,
+    folder::{self, FolderContents, InstanceFile, InstanceFolder, InstanceFolders},
 };
 use disco_model::{
     base::{
@@ -14,7 +14,7 @@ use disco_model::{
         limits,
     },
     cluster::node::PORT,
-    machines::instance::{Attached, InstanceSeen, InstanceState},
+    machines::instance::{AddressLocation, InstanceObservation, InstanceState},
     query::LaunchRequest,
     services::runner::VOLUMES,
 };
@@ -44,7 +44,7 @@ const PER_NET: u32 = 250;
 #[derive(Debug, Clone)]
 pub struct LocalProvider {
     root: PathBuf,
-    instances: Instances,
+    instances: InstanceFolders,
     cluster: ClusterId,
     cluster_name: String,
     program: PathBuf,
@@ -68,7 +68,7 @@ impl LocalProvider {
         // Instances run in `/`, so the path must be absolute. Also resolve `..`, because an instance's configuration gives the root as
         // `../..` from the instance's folder. Otherwise the path would grow each time one instance starts another.
         let root = std::fs::canonicalize(&root).or_else(|_| std::path::absolute(&root)).unwrap_or(root);
-        LocalProvider { instances: Instances::in_project(&root), root, cluster, cluster_name, newest: program.clone(), program }
+        LocalProvider { instances: InstanceFolders::in_project(&root), root, cluster, cluster_name, newest: program.clone(), program }
     }
 
     /// For a provider inside `discod`, which may run a newer program than the one that it gives to new instances.
@@ -76,7 +76,7 @@ impl LocalProvider {
         LocalProvider { newest: "/proc/self/exe".into(), ..self }
     }
 
-    fn launch_as(&self, operation: OperationId, ordinal: u32, mut config: toml::Table) -> Result<Launched, ProviderError> {
+    fn launch_as(&self, operation: OperationId, ordinal: u32, mut config: toml::Table) -> Result<LaunchedInstance, ProviderError> {
         let id = folder::id_of(ordinal);
         let address = address_of(self.cluster, ordinal);
         for (key, value) in [
@@ -96,17 +96,17 @@ impl LocalProvider {
 
         let instance_file =
             InstanceFile { operation: operation.to_string(), ordinal, address: address.clone(), cluster: self.cluster.to_string() };
-        self.instances.make(&Contents { instance_file, program: &self.program, config: config.to_string() })?;
+        self.instances.make(&FolderContents { instance_file, program: &self.program, config: config.to_string() })?;
         self.start(&id)?;
-        Ok(Launched { operation, id, address })
+        Ok(LaunchedInstance { operation, id, address })
     }
 
-    fn process_of(&self, folder: &Folder) -> Result<Option<ProcessRecord>, ProviderError> {
+    fn process_of(&self, folder: &InstanceFolder) -> Result<Option<ProcessRecord>, ProviderError> {
         ProcessRecord::read(&folder.pid()).map_err(file("read", folder.pid()))
     }
 
     /// Ends the instance's process and its tasks, because stopping a real machine would also end both.
-    fn end(&self, folder: &Folder) -> Result<(), ProviderError> {
+    fn end(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let process = self.process_of(folder)?;
         let own = process.as_ref().filter(|process| process.is_ours());
         // End the daemon first, so that it cannot start a task while we end the tasks. If we are that daemon, we end ourselves last.
@@ -124,7 +124,7 @@ impl LocalProvider {
     }
 
     /// Empties and unmounts the device of the instance's volumes, if it has one, and removes the instance's folder.
-    fn remove(&self, folder: &Folder) -> Result<(), ProviderError> {
+    fn remove(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let volumes = folder.tasks().join(VOLUMES);
         if disco_os::folder::is_mount_point(&volumes).map_err(file("look at", &volumes))? {
             self.ask_runner(folder, "--release", &volumes).map_err(file("empty and unmount", volumes))?;
@@ -133,7 +133,7 @@ impl LocalProvider {
     }
 
     /// Runs `discod runner FLAG PATH`. Only the runner knows the records of tasks and what they hold on the machine.
-    fn ask_runner(&self, folder: &Folder, flag: &str, path: &Path) -> io::Result<()> {
+    fn ask_runner(&self, folder: &InstanceFolder, flag: &str, path: &Path) -> io::Result<()> {
         // The instance's own copy may be older than its records, because an upgrade does not replace that file.
         let program = if self.newest.is_file() { self.newest.clone() } else { folder.program() };
         let mut command = Command::new(program);
@@ -164,20 +164,20 @@ impl Provider for LocalProvider {
         Capabilities { launches: true, stops: true, attaches: false }
     }
 
-    fn launch_first(&self, _: &FirstLaunch) -> Result<Launched, ProviderError> {
+    fn launch_first(&self, _: &FirstLaunch) -> Result<LaunchedInstance, ProviderError> {
         let mut config = toml::Table::new();
         config.insert("originate".into(), true.into());
         self.launch_as(first_operation(self.cluster), 1, config)
     }
 
-    fn launch(&self, request: &LaunchRequest) -> Result<Launched, ProviderError> {
+    fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError> {
         let mut config = toml::Table::new();
         config.insert("token".into(), request.token.clone().into());
         config.insert("seeds".into(), request.seeds.clone().into());
         self.launch_as(request.operation, request.ordinal, config)
     }
 
-    fn describe(&self) -> Result<Vec<InstanceSeen>, ProviderError> {
+    fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
         let mut seen = Vec::new();
         for (id, instance_file) in self
             .instances
@@ -193,7 +193,7 @@ impl Provider for LocalProvider {
                 Some(_) => InstanceState::Stopped,
             };
             // All instances share this machine's memory, so there is no size to report for each.
-            seen.push(InstanceSeen {
+            seen.push(InstanceObservation {
                 operation: instance_file.operation(),
                 id,
                 address: instance_file.address,
@@ -249,7 +249,7 @@ impl Provider for LocalProvider {
         self.instances.sweep(id)
     }
 
-    fn attach(&self, _: &[String], _: &str) -> Result<Attached, ProviderError> {
+    fn attach(&self, _: &[String], _: &str) -> Result<AddressLocation, ProviderError> {
         Err(ProviderError::Unsupported { kind: self.kind(), what: "move an address" })
     }
 
@@ -279,7 +279,7 @@ fn hangs(socket: &Path) -> bool {
 }
 
 /// Starts the folder's program, as described at the top of this file. On return, the process is recorded and running.
-fn spawn(folder: &Folder, log: std::fs::File) -> io::Result<()> {
+fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
     let mut command = Command::new(folder.program());
     // Environment variables override the configuration file, so this process's `DISCO_` variables would configure the new instance. Remove
     // them, except the one with the log filter.

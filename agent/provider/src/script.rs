@@ -3,14 +3,14 @@
 //! A script only translates calls into requests. This module does what every script would otherwise have to get right: it looks for a
 //! machine before it launches one, checks each list, and makes repeated calls harmless.
 
-use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, aws, first_operation};
+use super::{Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError, aws, first_operation};
 use disco_model::{
     base::{
         ids::{ClusterId, OperationId},
         limits::NAME_BYTES_MAX,
     },
     cluster::node::PORT,
-    machines::instance::{Attached, InstanceSeen, InstanceState, parameter::SEEDS},
+    machines::instance::{AddressLocation, InstanceObservation, InstanceState, parameter::SEEDS},
     query::LaunchRequest,
 };
 use serde_json::{Value, json};
@@ -23,14 +23,14 @@ use std::{
 pub const SETTINGS: &str = "settings";
 
 /// Calls a function of the script with these arguments, and blocks. `None`: the script does not export it.
-pub type Functions = Box<dyn Fn(&str, Vec<Value>) -> Result<Option<Value>, FunctionError> + Send + Sync>;
+pub type ScriptCaller = Box<dyn Fn(&str, Vec<Value>) -> Result<Option<Value>, FunctionError> + Send + Sync>;
 
 /// The error of whatever runs the script, which this crate does not know.
 pub type FunctionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Creates, starts and ends the machines of one cluster. All calls block.
 pub struct ScriptProvider {
-    functions: Functions,
+    functions: ScriptCaller,
     cluster: ClusterId,
     /// `host:port` of the machine that this process runs on, if that is one of the cluster's.
     own_address: Option<String>,
@@ -42,7 +42,7 @@ pub fn section() -> toml::Table {
 }
 
 impl ScriptProvider {
-    pub fn new(functions: Functions, cluster: ClusterId, own_address: Option<String>) -> ScriptProvider {
+    pub fn new(functions: ScriptCaller, cluster: ClusterId, own_address: Option<String>) -> ScriptProvider {
         ScriptProvider { functions, cluster, own_address }
     }
 
@@ -60,10 +60,10 @@ impl ScriptProvider {
         operation: OperationId,
         parameters: &BTreeMap<String, String>,
         user_data: impl FnOnce() -> Result<String, ProviderError>,
-    ) -> Result<Launched, ProviderError> {
-        let is_it = |seen: &InstanceSeen| seen.operation == Some(operation) && seen.state != InstanceState::Terminated;
+    ) -> Result<LaunchedInstance, ProviderError> {
+        let is_it = |seen: &InstanceObservation| seen.operation == Some(operation) && seen.state != InstanceState::Terminated;
         if let Some(seen) = self.describe()?.into_iter().find(is_it) {
-            return Ok(Launched { operation, id: seen.id, address: seen.address });
+            return Ok(LaunchedInstance { operation, id: seen.id, address: seen.address });
         }
         let text = parameters.get(SETTINGS).cloned().unwrap_or_default();
         let settings: Value = serde_json::from_str(&text).map_err(|_| ProviderError::Parameter { name: SETTINGS, value: text })?;
@@ -76,7 +76,7 @@ impl ScriptProvider {
         if seen.operation != Some(operation) {
             return Err(wrong("launch", format!("machine {} has another `operation`", seen.id)));
         }
-        Ok(Launched { operation, id: seen.id, address: seen.address })
+        Ok(LaunchedInstance { operation, id: seen.id, address: seen.address })
     }
 
     /// Calls `start` or `stop`, unless the machine is in one of the states `reached`.
@@ -117,16 +117,16 @@ impl Provider for ScriptProvider {
         Capabilities { launches: true, stops: true, attaches: false }
     }
 
-    fn launch_first(&self, first: &FirstLaunch) -> Result<Launched, ProviderError> {
+    fn launch_first(&self, first: &FirstLaunch) -> Result<LaunchedInstance, ProviderError> {
         self.find_or_launch(first_operation(self.cluster), &first.parameters, || Ok(first.user_data.clone()))
     }
 
-    fn launch(&self, request: &LaunchRequest) -> Result<Launched, ProviderError> {
+    fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError> {
         let user_data = || aws::of_any_cloud(self.cluster, request, section(), &self.identify(request)?);
         self.find_or_launch(request.operation, &request.parameters, user_data)
     }
 
-    fn describe(&self) -> Result<Vec<InstanceSeen>, ProviderError> {
+    fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
         let answer = self.call("list", Vec::new(), "list machines")?;
         let listed = answer.as_array().ok_or_else(|| wrong("list", "it is not an array".into()))?;
         let mut seen = listed.iter().map(machine).collect::<Result<Vec<_>, _>>().map_err(|why| wrong("list", why))?;
@@ -164,7 +164,7 @@ impl Provider for ScriptProvider {
         self.optional("terminate", vec![id.into()])?.map(drop).ok_or_else(missing)
     }
 
-    fn attach(&self, _: &[String], _: &str) -> Result<Attached, ProviderError> {
+    fn attach(&self, _: &[String], _: &str) -> Result<AddressLocation, ProviderError> {
         Err(ProviderError::Unsupported { kind: self.kind(), what: "move an address" })
     }
 
@@ -178,7 +178,7 @@ fn wrong(function: &str, why: String) -> ProviderError {
 }
 
 /// Reads a machine as a script describes it.
-fn machine(value: &Value) -> Result<InstanceSeen, String> {
+fn machine(value: &Value) -> Result<InstanceObservation, String> {
     let is_id =
         |id: &&str| (1..=NAME_BYTES_MAX).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
     let id = value["id"].as_str().filter(is_id).ok_or("a machine needs an `id`, a string of 1 to 64 of A-Z a-z 0-9 . _ -")?;
@@ -194,7 +194,7 @@ fn machine(value: &Value) -> Result<InstanceSeen, String> {
             ip.map(|ip| SocketAddr::new(ip, PORT).to_string()).ok_or_else(|| needs(&format!("an IP address as `{field}`, or none")))
         }
     };
-    Ok(InstanceSeen {
+    Ok(InstanceObservation {
         id: id.to_owned(),
         operation: Some(operation),
         address: address("address")?,

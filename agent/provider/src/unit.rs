@@ -322,7 +322,7 @@ rm -rf /etc/disco /var/lib/disco /var/lib/disco-runner /run/disco /usr/local/lib
 
 /// How a newly installed node gets into a cluster.
 #[derive(Debug, Clone)]
-pub enum Beginning<'a> {
+pub enum JoinMethod<'a> {
     Originate,
     Join { seeds: &'a [String], token: &'a str },
 }
@@ -337,7 +337,7 @@ pub struct NodeConfig<'a> {
     pub address: &'a str,
     pub cluster: ClusterId,
     pub cluster_name: &'a str,
-    pub beginning: Beginning<'a>,
+    pub beginning: JoinMethod<'a>,
     /// The section `[provider]`.
     pub provider: toml::Table,
 }
@@ -364,10 +364,10 @@ impl NodeConfig<'_> {
             table.insert("listen".into(), self.address.into());
         }
         match &self.beginning {
-            Beginning::Originate => {
+            JoinMethod::Originate => {
                 table.insert("originate".into(), true.into());
             }
-            Beginning::Join { seeds, token } => {
+            JoinMethod::Join { seeds, token } => {
                 table.insert("seeds".into(), seeds.to_vec().into());
                 table.insert("token".into(), (*token).into());
             }
@@ -423,7 +423,7 @@ mod tests {
         Digest::parse(&"ab".repeat(32)).expect("64 digits")
     }
 
-    fn config<'a>(address: &'a str, beginning: Beginning<'a>) -> toml::Table {
+    fn config<'a>(address: &'a str, beginning: JoinMethod<'a>) -> toml::Table {
         let provider = [("kind".to_owned(), "hosts".into())].into_iter().collect();
         let config = NodeConfig { name: "n1", instance: "i-1", address, cluster: ClusterId(7), cluster_name: "lab", beginning, provider };
         config.text().parse().expect("the config is TOML")
@@ -431,13 +431,13 @@ mod tests {
 
     #[test]
     fn a_configuration_contains_the_address_and_how_the_node_gets_into_a_cluster() {
-        let first = config("10.0.0.1:5080", Beginning::Originate);
+        let first = config("10.0.0.1:5080", JoinMethod::Originate);
         assert_eq!(first["originate"].as_bool(), Some(true));
         assert_eq!(first["advertise"].as_str(), Some("10.0.0.1:5080"));
         assert_eq!(first["cluster_id"].as_str(), Some("0000000000000007"));
         assert!(!first.contains_key("listen") && !first.contains_key("token"), "{first}");
         let seeds = ["10.0.0.1:5080".to_owned()];
-        let second = config("127.9.0.2:5080", Beginning::Join { seeds: &seeds, token: "DISCO1-a-b" });
+        let second = config("127.9.0.2:5080", JoinMethod::Join { seeds: &seeds, token: "DISCO1-a-b" });
         assert_eq!(second["listen"].as_str(), Some("127.9.0.2:5080"));
         assert_eq!(second["seeds"].as_array().map(Vec::len), Some(1));
         assert!(second["token"].as_str() == Some("DISCO1-a-b") && !second.contains_key("originate"), "{second}");

@@ -38,11 +38,11 @@ const TOO_LITTLE: &str = "too-little";
 
 /// A note that the disk was too full for a layer. It records the free space at that time. The note prevents useless retries. The daemon
 /// keeps asking for an image that a task needs, and without the note, each attempt would fill the disk again.
-pub struct TooLittle(PathBuf);
+pub struct NotEnoughSpace(PathBuf);
 
-impl TooLittle {
-    pub fn of(folder: &Path, digest: &Digest) -> TooLittle {
-        TooLittle(path(folder, digest).with_extension(TOO_LITTLE))
+impl NotEnoughSpace {
+    pub fn of(folder: &Path, digest: &Digest) -> NotEnoughSpace {
+        NotEnoughSpace(path(folder, digest).with_extension(TOO_LITTLE))
     }
 
     /// Whether an earlier try failed with at least as much free space as `room`. A small difference does not count: the free space of a
@@ -67,17 +67,17 @@ impl TooLittle {
 /// A note that a layer might not be synced to the disk yet. All its information is in the file name, because a power cut may lose the
 /// content of a new file, whereas file systems keep changes to names in order.
 #[derive(Debug)]
-pub struct Unsynced(PathBuf);
+pub struct UnsyncedMarker(PathBuf);
 
-impl Unsynced {
+impl UnsyncedMarker {
     /// Makes the note. Do this before the layer gets its final name.
     ///
     /// # Errors
     /// As open(2).
-    pub fn note(folder: &Path, digest: &Digest) -> io::Result<Unsynced> {
+    pub fn note(folder: &Path, digest: &Digest) -> io::Result<UnsyncedMarker> {
         let path = path(folder, digest).with_extension(format!("{}.{UNSYNCED}", process::boot()?));
         File::create(&path)?;
-        Ok(Unsynced(path))
+        Ok(UnsyncedMarker(path))
     }
 
     /// Waits until the layer is on the disk, and then removes the note.
@@ -185,7 +185,7 @@ pub async fn hand_over(
     command: &str,
     arguments: impl IntoIterator<Item = OsString>,
     descriptor_3: Option<OwnedFd>,
-) -> io::Result<Option<syscall::Status>> {
+) -> io::Result<Option<syscall::ChildStatus>> {
     let theirs = stream.get_ref().try_clone()?;
     // The child reads with blocking calls. Until it has ended, this process does not use the connection.
     theirs.set_nonblocking(false)?;
@@ -199,5 +199,5 @@ pub async fn hand_over(
     Async::new_nonblocking(ProcessHandle::of_child(child.id())?)?.readable().await?;
     let status = syscall::collect(child.id());
     stream.get_ref().set_nonblocking(true)?;
-    Ok(status.filter(|status| *status != syscall::Status::Code(0)))
+    Ok(status.filter(|status| *status != syscall::ChildStatus::Code(0)))
 }

@@ -38,19 +38,19 @@ pub use error::RunnerError;
 pub use tasks::orphans::end_recorded;
 
 use self::{
-    cgroups::{groups::Cgroups, scope::Scope},
+    cgroups::{groups::Cgroups, scope::SystemdScope},
     container::network::switch::{SharedSwitch, Switch},
-    message::{Message, Stopped},
-    record::Tasks,
-    renewal::{Inherited, Wish},
-    setup::context::Means,
+    message::{Message, StopCause},
+    record::TaskRecords,
+    renewal::{InheritedDescriptors, RenewRequest},
+    setup::context::RunnerContext,
     supervisor::Supervisor,
-    task_logs::output::Output,
+    task_logs::output::LogWriterHandle,
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
     base::{digest::Digest, ids::NodeId},
-    services::runner::{NodeInfo, Renewal, Reply, Request},
+    services::runner::{NodeInfo, RenewResult, Reply, Request},
 };
 use disco_os::{
     helpers,
@@ -83,7 +83,7 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// Which folders a runner works with, and how it was started.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Setting {
+pub struct RunnerSettings {
     /// The folder with the tasks' records, which belongs to the runner's user.
     pub folder: PathBuf,
     /// The folder with the tasks' logs, which belongs to the daemon's user.
@@ -102,7 +102,7 @@ pub enum Starter {
     ServiceManager { socket: PathBuf, daemon: User },
 }
 
-impl Setting {
+impl RunnerSettings {
     fn socket(&self) -> PathBuf {
         match &self.starter {
             Starter::Daemon(_) => self.folder.join(disco_model::services::runner::SOCKET),
@@ -113,8 +113,8 @@ impl Setting {
 
 /// A runner whose socket exists, but which serves no connection yet. It has started no threads, so this process may still fork.
 #[derive(Debug)]
-pub struct Prepared {
-    setting: Setting,
+pub struct PreparedRunner {
+    setting: RunnerSettings,
     listener: UnixListener,
     /// As long as this process keeps the lock, no other runner works with the folder.
     lock: File,
@@ -127,13 +127,13 @@ pub struct Prepared {
     children: Vec<u32>,
 }
 
-impl Prepared {
+impl PreparedRunner {
     /// `None`: another runner already works with this folder.
     ///
     /// # Errors
     /// The folder cannot be used, or the socket cannot be made.
-    pub fn new(setting: Setting) -> io::Result<Option<Prepared>> {
-        Tasks::open(setting.folder.clone(), None)?;
+    pub fn new(setting: RunnerSettings) -> io::Result<Option<PreparedRunner>> {
+        TaskRecords::open(setting.folder.clone(), None)?;
         let lock = match lock_file::lock(&setting.folder.join("runner.lock")) {
             Ok(lock) => lock,
             Err(LockError::Held { .. }) => return Ok(None),
@@ -150,19 +150,19 @@ impl Prepared {
             Starter::ServiceManager { daemon, .. } => Some((daemon.identity.uid, daemon.identity.gid)),
         };
         let listener = resident::listen(&path, owner)?;
-        Ok(Some(Prepared { setting, listener, lock, asker: None, former_output: Vec::new(), children: Vec::new() }))
+        Ok(Some(PreparedRunner { setting, listener, lock, asker: None, former_output: Vec::new(), children: Vec::new() }))
     }
 
     /// Takes over from the program that this process ran before.
     ///
     /// # Errors
     /// The folder cannot be used.
-    pub fn renewed(setting: Setting, inherited: Inherited) -> io::Result<Prepared> {
-        let Inherited { lock, listener, asker, output } = inherited;
+    pub fn renewed(setting: RunnerSettings, inherited: InheritedDescriptors) -> io::Result<PreparedRunner> {
+        let InheritedDescriptors { lock, listener, asker, output } = inherited;
         // Find these children now, before this program starts processes of its own.
         let tasks: Vec<u32> = record::all_in(&setting.folder)?.iter().map(|task| task.pid).collect();
         let children = process::children()?.into_iter().filter(|pid| !tasks.contains(pid)).collect();
-        Ok(Prepared { setting, listener, lock, asker: Some(asker), former_output: output, children })
+        Ok(PreparedRunner { setting, listener, lock, asker: Some(asker), former_output: output, children })
     }
 
     /// Runs until the runner is not needed any more.
@@ -171,7 +171,7 @@ impl Prepared {
     /// The socket fails.
     pub async fn run(self, spawner: Arc<Executor<'static>>) -> io::Result<()> {
         let own = container::own_folders(&self.setting.folder, &self.setting.logs, &self.setting.socket());
-        let Prepared { setting: Setting { folder, logs, starter }, listener, lock, asker, former_output, children } = self;
+        let PreparedRunner { setting: RunnerSettings { folder, logs, starter }, listener, lock, asker, former_output, children } = self;
         if !children.is_empty() {
             let reap = move || {
                 for pid in children {
@@ -188,14 +188,14 @@ impl Prepared {
         };
         let (node, users, scope) = match starter {
             Starter::Daemon(node) => (Some(node), Users::Ours, None),
-            Starter::ServiceManager { daemon, .. } => (None, Users::OnePerService { daemon }, Scope::find()),
+            Starter::ServiceManager { daemon, .. } => (None, Users::OnePerService { daemon }, SystemdScope::find()),
         };
         let daemon = match &users {
             Users::Ours => syscall::effective_uid(),
             Users::OnePerService { daemon } => daemon.identity.uid,
         };
         let data_dir = logs.parent().unwrap_or(&logs).into();
-        let (output, moving) = Output::new(logs, &users, scope, Box::new(report_lost));
+        let (output, moving) = LogWriterHandle::new(logs, &users, scope, Box::new(report_lost));
         spawner.spawn(moving).detach();
         let cgroups = match node {
             Some(node) => Cgroups::find(node),
@@ -211,10 +211,11 @@ impl Prepared {
         }
         let lease = lease::NodeLease::read(&folder);
         let switch = SharedSwitch::find(folder.clone());
-        let tasks = Tasks::open(folder.clone(), node)?;
+        let tasks = TaskRecords::open(folder.clone(), node)?;
         let _signal = spawner.spawn(shutdown::watch(tasks.clone(), node.is_none(), messages.clone()));
         let _watchdog = spawner.spawn(syscall::Watchdog::keep_fed());
-        let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), daemon: data_dir, lease };
+        let means =
+            RunnerContext { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), daemon: data_dir, lease };
         let mut supervisor = Supervisor::new(node, means, switch.clone(), output.clone(), spawner.clone(), messages.clone());
         supervisor.adopt().await;
         // This ends at once on a node without root or nftables, which has no switch either.
@@ -228,11 +229,11 @@ impl Prepared {
         loop {
             let never = async { match accepting.as_mut().await {} };
             match futures_lite::future::or(supervisor.run(&received), never).await {
-                Stopped::Idle => {
+                StopCause::Idle => {
                     switch.with(Switch::remove_if_empty).await;
                     return Ok(());
                 }
-                Stopped::Renew(wish) => {
+                StopCause::Renew(wish) => {
                     let error = wish.carry_out(&lock, &listener, &output).await;
                     log::warn!("the runner keeps its program: {error}");
                     // If this fails, the process that asked is gone.
@@ -340,12 +341,12 @@ async fn serve(
                 Err(error) => Err(error),
             }
         }
-        Ok(Some(Request::Renew { program })) => match Wish::new(stream.clone(), program.into()).await {
+        Ok(Some(Request::Renew { program })) => match RenewRequest::new(stream.clone(), program.into()).await {
             Ok(wish) => {
                 let _ = messages.send(Message::Renew(wish)).await;
                 Ok(())
             }
-            Err(error) => disco_os::frame::send(&mut &*stream, &Renewal::Refused(error.into())).await,
+            Err(error) => disco_os::frame::send(&mut &*stream, &RenewResult::Refused(error.into())).await,
         },
         Ok(Some(Request::Call { .. }) | None) => Ok(()),
         Err(error) => Err(error),
@@ -389,7 +390,7 @@ async fn serve_exec(
     let (answer, beside) = async_channel::bounded(1);
     let _ = messages.send(Message::Exec { task: order.task, answer }).await;
     let beside = beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into()));
-    let (task, is_single) = (order.task, beside.as_ref().is_ok_and(tasks::exec::Beside::is_single));
+    let (task, is_single) = (order.task, beside.as_ref().is_ok_and(tasks::exec::ExecTarget::is_single));
     let served = tasks::exec::serve(stream, beside, order, user).await;
     if is_single {
         let _ = messages.send(Message::Unneeded { task, if_unused: false }).await;

@@ -1,6 +1,6 @@
 //! The messages to the supervisor, the runner's main loop. They come from the daemon's connection and from the runner's own async tasks.
 
-use super::{cgroups::groups::Cgroups, record::TaskFile, renewal::Wish, task_logs::packets::Lost, tasks::exec::Beside};
+use super::{cgroups::groups::Cgroups, record::TaskFile, renewal::RenewRequest, task_logs::packets::LostOutput, tasks::exec::ExecTarget};
 use async_channel::{Receiver, Sender};
 use disco_model::services::{
     container::ImageConfig,
@@ -32,7 +32,7 @@ pub(crate) enum Message {
     /// A program of `disco exec` has ended, or the work on a layer or volume is done.
     ExecOver,
     /// Asks the runner to replace itself with another version of `discod`.
-    Renew(Wish),
+    Renew(RenewRequest),
     /// Whether the node's files take more than its share, as counted for the daemon on this connection.
     Counted {
         connection: u64,
@@ -48,7 +48,7 @@ pub(crate) enum Message {
         built: Result<(), String>,
     },
     Written {
-        answer: Sender<Vec<crate::storage::disk_report::Written>>,
+        answer: Sender<Vec<crate::storage::disk_report::WrittenMounts>>,
     },
     /// Asks for the records of the running tasks.
     Running {
@@ -68,7 +68,7 @@ pub(crate) enum Message {
     /// Asks to run a program beside this task.
     Exec {
         task: TaskNumber,
-        answer: Sender<Result<Beside, String>>,
+        answer: Sender<Result<ExecTarget, String>>,
     },
     /// This `disco run` task must end, because its program has ended. If `if_unused` is set, the task must end only if no program was ever
     /// requested in it.
@@ -94,7 +94,7 @@ pub(crate) enum Message {
     /// The result of a health check of this task: the reason for a failure, or `None` if the check passed.
     Checked(TaskNumber, Option<String>),
     /// How much of this task's output is missing from its log, in total.
-    Lost(TaskNumber, Lost),
+    Lost(TaskNumber, LostOutput),
     /// Sent a few seconds after the runner became idle. If the number of starts has changed since, the runner has had new work
     /// and ignores the message.
     Idle {
@@ -103,12 +103,12 @@ pub(crate) enum Message {
 }
 
 /// Why the supervisor has stopped its work.
-pub(crate) enum Stopped {
+pub(crate) enum StopCause {
     /// The runner is not needed any more.
     Idle,
     /// The runner must replace itself with another version of `discod`. At this point, no task is being started, and no program runs in the
     /// environment of a task. If the other version cannot be executed, the supervisor can continue.
-    Renew(Wish),
+    Renew(RenewRequest),
 }
 
 /// Waits for the next message. If none arrives for a moment, returns unused memory to the kernel.

@@ -7,14 +7,14 @@
 
 use disco_model::{
     base::{codec, ids::NodeId, limits},
-    network::table::{Address, Attachment},
+    network::table::{Ipv4Address, NetworkAttachment},
     services::{
         container::ImageConfig,
         service::{RestartPolicy, single_of},
-        task::{Exit, TaskEvent, TaskNumber, TaskOrder},
+        task::{ProcessExit, TaskEvent, TaskNumber, TaskOrder},
     },
 };
-use disco_os::{folder, plain_file, process, process::ProcessRecord, reserve::Reserve};
+use disco_os::{folder, plain_file, process, process::ProcessRecord, reserve::DiskReserve};
 use minicbor::{Decode, Encode};
 use std::{
     collections::BTreeMap,
@@ -63,7 +63,7 @@ pub struct TaskFile {
     pub cgroup: Option<String>,
     /// How the task ended. `None` as long as any of its processes is running.
     #[n(8)]
-    pub exit: Option<Exit>,
+    pub exit: Option<ProcessExit>,
     /// The id of the call that started the task. If the daemon repeats the call, the runner recognizes the id and starts no second process.
     #[n(9)]
     pub call: Option<u64>,
@@ -79,18 +79,18 @@ pub struct TaskFile {
     /// Set if the task was asked to stop. If the runner restarts, it must not send the stop signal again, but must still kill the task at
     /// the deadline.
     #[n(13)]
-    pub stopping: Option<Stopping>,
+    pub stopping: Option<StopRecord>,
     /// Set for a container in the switch, and for one that shares the network of such a container.
     #[n(14)]
-    pub switched: Option<Switched>,
+    pub switched: Option<SwitchAttachment>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Switched {
+pub struct SwitchAttachment {
     #[n(0)]
-    pub address: Address,
+    pub address: Ipv4Address,
     #[n(1)]
-    pub attachment: Attachment,
+    pub attachment: NetworkAttachment,
     /// The address of the node at which the container's ports are open.
     #[n(2)]
     pub host: String,
@@ -111,7 +111,7 @@ pub struct TaskNetwork {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Stopping {
+pub struct StopRecord {
     /// The signal that was sent to the task. 0: no signal was sent yet, because the task still has open connections from clients.
     #[n(0)]
     pub signal: i32,
@@ -142,7 +142,7 @@ impl TaskFile {
 
     /// The event that the runner reports once the task has ended.
     pub fn end(&self) -> TaskEvent {
-        let exit = self.exit.unwrap_or(Exit::Unknown);
+        let exit = self.exit.unwrap_or(ProcessExit::Unknown);
         match &self.failure {
             Some(why) => TaskEvent::Failed { exit, why: why.clone() },
             None => TaskEvent::Ended(exit),
@@ -161,8 +161,8 @@ impl TaskFile {
         self.order.spec.container.as_ref().is_some_and(|container| !container.host_network)
     }
 
-    pub(crate) fn attachment(&self) -> Option<Attachment> {
-        let relayed = (self.is_relayed() && self.order.address.is_some()).then_some(Attachment::Proxied);
+    pub(crate) fn attachment(&self) -> Option<NetworkAttachment> {
+        let relayed = (self.is_relayed() && self.order.address.is_some()).then_some(NetworkAttachment::Proxied);
         self.switched.as_ref().map(|switched| switched.attachment).or(relayed)
     }
 
@@ -182,9 +182,9 @@ pub fn id_of(order: &TaskOrder) -> String {
     format!("{}.{}", order.service, order.number.0)
 }
 
-/// What [`Tasks::list`] finds.
+/// What [`TaskRecords::list`] finds.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct FoundRecord {
     pub tasks: Vec<TaskFile>,
     /// Folders that could not be used, and what was done with them: one sentence for each.
     pub odd: Vec<String>,
@@ -192,18 +192,18 @@ pub struct Found {
 
 /// The folder with the records.
 #[derive(Clone, Debug)]
-pub struct Tasks {
+pub struct TaskRecords {
     path: PathBuf,
     /// The node whose records are expected here. Records of other nodes are moved aside. `None`: accept the records of any node.
     node: Option<NodeId>,
 }
 
-impl Tasks {
+impl TaskRecords {
     /// # Errors
     /// The folder cannot be created.
-    pub fn open(path: PathBuf, node: Option<NodeId>) -> io::Result<Tasks> {
+    pub fn open(path: PathBuf, node: Option<NodeId>) -> io::Result<TaskRecords> {
         DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
-        Ok(Tasks { path, node })
+        Ok(TaskRecords { path, node })
     }
 
     pub(crate) fn top(&self) -> &Path {
@@ -227,7 +227,7 @@ impl Tasks {
     /// file. Skipping those two syncs saves time, because waiting for the disk is the slowest part of starting a task. It is safe, because
     /// only a power cut can lose the entries, and a power cut also ends the task.
     pub fn write(&self, task: &TaskFile) -> io::Result<()> {
-        Reserve::of(&self.path).make_way();
+        DiskReserve::of(&self.path).make_way();
         process::replace(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
     }
 
@@ -244,8 +244,8 @@ impl Tasks {
     ///
     /// # Errors
     /// The folder cannot be listed.
-    pub fn list(&self) -> io::Result<Found> {
-        let mut found = Found::default();
+    pub fn list(&self) -> io::Result<FoundRecord> {
+        let mut found = FoundRecord::default();
         for number in self.numbers()? {
             let number = TaskNumber(number);
             match self.read(number) {
@@ -370,7 +370,7 @@ mod tests {
     #[test]
     fn only_a_damaged_record_is_set_aside() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let tasks = Tasks::open(folder.path().to_owned(), None).expect("the disk works");
+        let tasks = TaskRecords::open(folder.path().to_owned(), None).expect("the disk works");
         let record = |number| tasks.make_folder(TaskNumber(number)).expect("the disk works").join("task");
         fs::write(record(1), "damaged").expect("the disk works");
         // Opening a symlink that points to itself fails, but this kind of error does not show that the record is damaged.

@@ -11,9 +11,9 @@
 //! The new program gets all privileges of the runner. So only a process that already has these privileges may request a renewal. On a
 //! machine where Disco is installed as a system service, the runner runs as root, so root may request a renewal but the daemon may not.
 
-use super::{task_logs::output::Output, tasks::watch};
+use super::{task_logs::output::LogWriterHandle, tasks::watch};
 use crate::error::RunnerError;
-use disco_model::services::runner::Renewal;
+use disco_model::services::runner::RenewResult;
 use disco_os::{frame, helpers, probe, process, syscall};
 use futures_lite::FutureExt;
 use smol::Async;
@@ -47,18 +47,18 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
 /// A request to replace the runner's program.
-pub struct Wish {
+pub struct RenewRequest {
     program: PathBuf,
     /// The connection of the process that made the request.
     asker: Arc<Async<UnixStream>>,
     pub(super) asked: Instant,
 }
 
-impl Wish {
+impl RenewRequest {
     /// # Errors
     /// The caller is not allowed to choose the runner's program, or the program does not run on this machine. The message is meant for the
     /// user.
-    pub async fn new(asker: Arc<Async<UnixStream>>, program: PathBuf) -> Result<Wish, RunnerError> {
+    pub async fn new(asker: Arc<Async<UnixStream>>, program: PathBuf) -> Result<RenewRequest, RunnerError> {
         let caller = rustix::net::sockopt::socket_peercred(&*asker).map_err(io::Error::from)?.uid.as_raw();
         if ![0, syscall::effective_uid()].contains(&caller) {
             return Err(format!("user {caller} may not choose the program that runs the tasks").into());
@@ -66,7 +66,7 @@ impl Wish {
         let path = program.clone();
         let said = helpers::unblock(move || probe::answer_of(&path, &["runner", "--check"])).await?;
         if said == FORM {
-            Ok(Wish { program, asker, asked: Instant::now() })
+            Ok(RenewRequest { program, asker, asked: Instant::now() })
         } else {
             Err("the program cannot take over running tasks".into())
         }
@@ -75,11 +75,11 @@ impl Wish {
     /// # Errors
     /// The connection is closed.
     pub async fn refuse(self, why: &io::Error) -> io::Result<()> {
-        frame::send(&mut &*self.asker, &Renewal::Refused(why.to_string())).await
+        frame::send(&mut &*self.asker, &RenewResult::Refused(why.to_string())).await
     }
 
     /// Executes the new program in this process. Returns only if that fails, in which case nothing has changed.
-    pub async fn carry_out(&self, lock: &File, listener: &Async<UnixListener>, output: &Output) -> io::Error {
+    pub async fn carry_out(&self, lock: &File, listener: &Async<UnixListener>, output: &LogWriterHandle) -> io::Error {
         let settled = async {
             let pause = watch::pause_reaping().await;
             while !output.is_settled() {
@@ -124,23 +124,23 @@ fn own_arguments() -> Vec<OsString> {
 
 /// The file descriptors that this program has inherited from the runner's previous program.
 #[derive(Debug)]
-pub struct Inherited {
+pub struct InheritedDescriptors {
     pub(super) lock: File,
     pub(super) listener: UnixListener,
     pub(super) asker: UnixStream,
-    /// The tasks' pipes and the old mover's socket (see [`Output::descriptors`]). Keep them open until this program has opened the pipes
+    /// The tasks' pipes and the old mover's socket (see [`LogWriterHandle::descriptors`]). Keep them open until this program has opened the pipes
     /// and started a mover.
     pub(super) output: Vec<OwnedFd>,
 }
 
-impl Inherited {
+impl InheritedDescriptors {
     /// Takes ownership of the inherited descriptors, so call this function only once. `numbers` is the value of the option `ARGUMENT`.
     /// Returns `None` if it is not a valid list of open descriptors.
-    pub fn take(numbers: &str) -> Option<Inherited> {
+    pub fn take(numbers: &str) -> Option<InheritedDescriptors> {
         let take = |number: &str| syscall::take_descriptor(number.parse().ok().filter(|number| *number > 2)?);
         let mut taken = numbers.split(',').map(take).collect::<Option<Vec<OwnedFd>>>()?.into_iter();
         let (lock, listener, asker) = (taken.next()?.into(), taken.next()?.into(), taken.next()?.into());
-        Some(Inherited { lock, listener, asker, output: taken.collect() })
+        Some(InheritedDescriptors { lock, listener, asker, output: taken.collect() })
     }
 }
 
@@ -148,5 +148,5 @@ impl Inherited {
 pub(super) fn report_done(mut asker: UnixStream) {
     syscall::end_after(0);
     // The process that asked may be gone, in which case the answer does not matter.
-    let _ = frame::framed(&Renewal::Done).and_then(|answer| asker.write_all(&answer));
+    let _ = frame::framed(&RenewResult::Done).and_then(|answer| asker.write_all(&answer));
 }

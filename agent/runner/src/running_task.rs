@@ -1,23 +1,23 @@
 //! What the runner knows about a running task.
 
-use super::{cgroups::pause, health::check::Checks, record::TaskFile, setup::ports::Reserved, tasks::watch::StopWish};
+use super::{cgroups::pause, health::check::Checks, record::TaskFile, setup::ports::ReservedPorts, tasks::watch::StopRequest};
 use async_channel::Sender;
 use disco_model::{
-    network::table::Attachment,
+    network::table::NetworkAttachment,
     services::task::{TaskEvent, TaskNumber},
 };
 use disco_os::helpers;
 use std::{collections::BTreeMap, path::Path};
 
-pub(super) struct Running {
+pub(super) struct RunningTask {
     pub ports: BTreeMap<u16, u16>,
     /// The TCP ports on which the task listens in its own network, once they are known.
     pub listening: Option<Vec<u16>>,
     pub pid: u32,
     /// Kept here, because reading the records at each test of the disks would take much more memory.
-    pub written: Option<crate::storage::disk_report::Written>,
+    pub written: Option<crate::storage::disk_report::WrittenMounts>,
     pub cgroup: Option<String>,
-    pub stop: Sender<StopWish>,
+    pub stop: Sender<StopRequest>,
     /// A message on this channel reports that the task's links (its connections to other services) are open. The task's program waits for
     /// that message before it starts.
     pub linked: Sender<()>,
@@ -38,27 +38,33 @@ pub(super) struct Running {
     pub has_begun: bool,
     /// See `TaskOrder::takes_over`.
     takes_over: bool,
-    attachment: Option<Attachment>,
+    attachment: Option<NetworkAttachment>,
     /// The task whose network it shares, and how it is stopped when that one has ended.
-    joins: Option<(TaskNumber, StopWish)>,
-    _reserved: Reserved,
+    joins: Option<(TaskNumber, StopRequest)>,
+    _reserved: ReservedPorts,
 }
 
-impl Running {
-    pub(crate) fn new(task: &TaskFile, stop: Sender<StopWish>, linked: Sender<()>, reserved: Reserved, has_begun: bool) -> Running {
+impl RunningTask {
+    pub(crate) fn new(
+        task: &TaskFile,
+        stop: Sender<StopRequest>,
+        linked: Sender<()>,
+        reserved: ReservedPorts,
+        has_begun: bool,
+    ) -> RunningTask {
         let (ports, pid, cgroup) = (task.ports.clone(), task.pid, task.cgroup.clone());
-        let with_owner = || StopWish {
+        let with_owner = || StopRequest {
             signal: task.order.spec.stop_signal,
             timeout_ms: task.order.spec.stop_timeout_ms,
             failure: Some("the task whose network it shares has ended".into()),
             drains: false,
         };
-        Running {
+        RunningTask {
             attachment: task.attachment(),
             joins: task.order.joins.filter(|_| task.stopping.is_none()).map(|owner| (owner, with_owner())),
             ports,
             listening: None,
-            written: crate::storage::disk_report::Written::of(task),
+            written: crate::storage::disk_report::WrittenMounts::of(task),
             pid,
             cgroup,
             stop,
@@ -97,7 +103,7 @@ impl Running {
     }
 
     /// Asks the task to stop. If the channel is full, the request is dropped, because several stop requests are already waiting.
-    pub(crate) fn stop(&mut self, wish: StopWish) {
+    pub(crate) fn stop(&mut self, wish: StopRequest) {
         (self.joins, self.is_stopping) = (None, true);
         self.checks.iter_mut().for_each(Checks::rest);
         let _ = self.stop.try_send(wish);
@@ -156,7 +162,7 @@ impl Running {
 
 /// Pauses (`on`) or resumes the tasks that use this volume, so that the volume can be copied. Returns whether all of them were paused. On
 /// resuming, the result is false if a task started after the pause began, because that task was never paused.
-pub(super) async fn hold(tasks: &mut BTreeMap<TaskNumber, Running>, volume: u64, on: bool) -> bool {
+pub(super) async fn hold(tasks: &mut BTreeMap<TaskNumber, RunningTask>, volume: u64, on: bool) -> bool {
     let mut all_paused = true;
     for (number, task) in tasks.iter_mut().filter(|(_, task)| task.volumes.contains(&volume)) {
         let was_copied = std::mem::replace(&mut task.is_copied, on);

@@ -6,7 +6,7 @@
 
 use super::{
     message::{Message, Shutdown},
-    record::{self, TaskFile, Tasks},
+    record::{self, TaskFile, TaskRecords},
 };
 use async_channel::Sender;
 use disco_model::services::task::SHUT_DOWN;
@@ -35,7 +35,7 @@ pub(crate) async fn has_begun() -> bool {
 }
 
 /// Waits for SIGTERM. If that only restarts the runner, the process ends, and the tasks go on.
-pub(crate) async fn watch(tasks: Tasks, is_service: bool, messages: Sender<Message>) {
+pub(crate) async fn watch(tasks: TaskRecords, is_service: bool, messages: Sender<Message>) {
     let signal = match syscall::catch_termination().and_then(Async::new) {
         Ok(signal) => signal,
         Err(error) => return log::warn!("the runner will not notice a shutdown: {error}"),
@@ -54,7 +54,7 @@ pub(crate) async fn watch(tasks: Tasks, is_service: bool, messages: Sender<Messa
 }
 
 /// Records the ends that were in doubt when the machine stopped as interruptions.
-pub(crate) fn settle_last_boot(tasks: &Tasks) {
+pub(crate) fn settle_last_boot(tasks: &TaskRecords) {
     let Ok(boot) = process::boot() else { return };
     for mut task in record::all_in(tasks.top()).unwrap_or_default() {
         if task.boot != boot && tasks.is_in_doubt(task.number()) {

@@ -9,39 +9,39 @@ use super::{
     container::network::switch::{SharedSwitch, Switch},
     health::check::Checks,
     message,
-    message::{Message, Shutdown, Stopped},
+    message::{Message, Shutdown, StopCause},
     record::{TAKES_OVER, TaskFile},
-    renewal::Wish,
+    renewal::RenewRequest,
     running_task,
-    running_task::Running,
+    running_task::RunningTask,
     setup::{
-        context::{Means, Request, Started},
-        ports::Reserved,
+        context::{RunnerContext, StartRequest, StartedTask},
+        ports::ReservedPorts,
     },
     share, shutdown,
     task_logs::{
-        output::{Moving, Output},
-        packets::Lost,
+        output::{LogWriterHandle, TaskOutput},
+        packets::LostOutput,
         pipe,
     },
     tasks::{
-        exec::Beside,
+        exec::ExecTarget,
         open_ports,
-        pending::Building,
+        pending::PendingTask,
         start,
-        watch::{StopWish, Watched},
+        watch::{StopRequest, WatchedTask},
     },
 };
 use crate::task_logs;
 use async_channel::{Receiver, Sender};
 use disco_model::{
     base::ids::NodeId,
-    cluster::share::{Share, ShareTrouble},
+    cluster::share::{ResourceShare, ShareProblem},
     services::{
         container::ImageConfig,
         migration::awaits_program,
         runner::{NodeInfo, Reply},
-        task::{Exit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber},
+        task::{ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber},
     },
 };
 use disco_os::{helpers, syscall::ProcessHandle, user::Users};
@@ -75,18 +75,18 @@ struct Daemon {
 pub(crate) struct Supervisor {
     /// `None`: no daemon has connected yet, and no task is recorded.
     node: Option<NodeId>,
-    means: Means,
-    output: Arc<Output>,
+    means: RunnerContext,
+    output: Arc<LogWriterHandle>,
     spawner: Arc<Executor<'static>>,
     messages: Sender<Message>,
     daemon: Option<Daemon>,
-    running: BTreeMap<TaskNumber, Running>,
+    running: BTreeMap<TaskNumber, RunningTask>,
     /// The number of background jobs in progress. A job is a program of `disco exec`, the unpacking of a layer, or the building of a
     /// container.
     beside: usize,
     /// All programs of `disco exec` end when this channel is closed. The supervisor closes it by replacing it with a new channel.
     beside_over: (Sender<()>, Receiver<()>),
-    renewal: Option<Wish>,
+    renewal: Option<RenewRequest>,
     /// Whether the runner ends when it has nothing to do.
     ends_idle: bool,
     /// Set if a daemon has connected whose node id differs from that of this runner's tasks. The runner then ends as soon as its tasks have
@@ -98,7 +98,7 @@ pub(crate) struct Supervisor {
     holders: usize,
     /// See `Message::Seated`.
     seated: BTreeSet<TaskNumber>,
-    trouble: ShareTrouble,
+    trouble: ShareProblem,
     /// See `share::watch`.
     counting: Option<smol::Task<()>>,
     daemon_left: Option<Instant>,
@@ -108,9 +108,9 @@ pub(crate) struct Supervisor {
 impl Supervisor {
     pub(crate) fn new(
         node: Option<NodeId>,
-        means: Means,
+        means: RunnerContext,
         switch: SharedSwitch,
-        output: Arc<Output>,
+        output: Arc<LogWriterHandle>,
         spawner: Arc<Executor<'static>>,
         messages: Sender<Message>,
     ) -> Supervisor {
@@ -132,7 +132,7 @@ impl Supervisor {
             switch,
             holders: 0,
             seated: BTreeSet::new(),
-            trouble: ShareTrouble::default(),
+            trouble: ShareProblem::default(),
             counting: None,
             daemon_left: None,
             shutdown: None,
@@ -140,7 +140,7 @@ impl Supervisor {
     }
 
     /// Handles incoming messages. Call `adopt` before the first call to this function.
-    pub(crate) async fn run(&mut self, messages: &Receiver<Message>) -> Stopped {
+    pub(crate) async fn run(&mut self, messages: &Receiver<Message>) -> StopCause {
         while let Some(message) = message::next(messages).await {
             match message {
                 Message::Joined { connection, node, replies } => self.join(Daemon { connection, node: Arc::new(node), replies }).await,
@@ -155,7 +155,7 @@ impl Supervisor {
                     if self.is_of(connection) {
                         (self.daemon, self.daemon_left) = (None, Some(Instant::now()));
                         if self.ends_idle && self.is_idle() {
-                            return Stopped::Idle;
+                            return StopCause::Idle;
                         }
                     }
                 }
@@ -168,7 +168,7 @@ impl Supervisor {
                 }
                 Message::Unneeded { task, if_unused } => {
                     if self.running.get(&task).is_some_and(|running| !(if_unused && running.used)) {
-                        self.stop(task, StopWish::KILL).await;
+                        self.stop(task, StopRequest::KILL).await;
                     }
                 }
                 Message::Hold { volume, on, answer } => drop(answer.try_send(running_task::hold(&mut self.running, volume, on).await)),
@@ -234,7 +234,7 @@ impl Supervisor {
                 }
                 Message::Linked(number) => self.running.get(&number).iter().for_each(|running| running.let_run()),
                 Message::Seated(tasks) => {
-                    tasks.iter().filter_map(|task| self.running.get(task)).for_each(Running::let_run);
+                    tasks.iter().filter_map(|task| self.running.get(task)).for_each(RunningTask::let_run);
                     self.seated = tasks;
                 }
                 Message::SwitchHeld(true) => self.holders += 1,
@@ -251,23 +251,23 @@ impl Supervisor {
                         self.tell(number, TaskEvent::Checked { failure });
                     }
                 }
-                Message::Lost(number, Lost { lines, bytes }) => self.tell(number, TaskEvent::OutputLost { lines, bytes }),
-                Message::Idle { starts } if self.starts == starts && self.is_idle() => return Stopped::Idle,
+                Message::Lost(number, LostOutput { lines, bytes }) => self.tell(number, TaskEvent::OutputLost { lines, bytes }),
+                Message::Idle { starts } if self.starts == starts && self.is_idle() => return StopCause::Idle,
                 Message::Idle { .. } => {}
             }
             if self.shutdown == Some(Shutdown::Stopping) {
                 self.stop_for_shutdown().await;
             }
             if self.replaced && self.is_idle() || self.shutdown == Some(Shutdown::Stopping) && self.running.is_empty() {
-                return Stopped::Idle;
+                return StopCause::Idle;
             }
             if self.beside == 0
                 && let Some(wish) = self.renewal.take()
             {
-                return Stopped::Renew(wish);
+                return StopCause::Renew(wish);
             }
         }
-        Stopped::Idle
+        StopCause::Idle
     }
 
     /// Stops the tasks whose turn has come, each as it is declared.
@@ -278,14 +278,19 @@ impl Supervisor {
             let Some(running) = self.running.get_mut(&task.number()).filter(|running| !running.is_stopping) else { continue };
             let (signal, timeout_ms) = (task.order.spec.stop_signal, task.order.spec.stop_timeout_ms);
             running.resume(task.number()).await;
-            running.stop(StopWish { signal, timeout_ms, failure: task.returns_after_shutdown().then(|| SHUT_DOWN.into()), drains: false });
+            running.stop(StopRequest {
+                signal,
+                timeout_ms,
+                failure: task.returns_after_shutdown().then(|| SHUT_DOWN.into()),
+                drains: false,
+            });
         }
     }
 
     /// Decides whether a doubtful end was the program's own, if that can be known yet.
     async fn settle(&self, number: TaskNumber, event: TaskEvent) -> TaskEvent {
         if self.shutdown.is_some() {
-            return TaskEvent::Failed { exit: Exit::Unknown, why: SHUT_DOWN.into() };
+            return TaskEvent::Failed { exit: ProcessExit::Unknown, why: SHUT_DOWN.into() };
         }
         if self.daemon.is_some() || self.daemon_left.is_none_or(|at| at.elapsed() > shutdown::LASTS) {
             let tasks = self.means.tasks.clone();
@@ -371,7 +376,7 @@ impl Supervisor {
         let listed = self.means.tasks.clone();
         let found = helpers::unblock(move || listed.list()).await.unwrap_or_else(|error| {
             log::error!("cannot list the tasks on disk: {error}");
-            super::record::Found::default()
+            super::record::FoundRecord::default()
         });
         found.odd.iter().for_each(|odd| log::warn!("{odd}"));
         found.tasks
@@ -379,7 +384,7 @@ impl Supervisor {
 
     /// Opens the pipe of a task that an earlier runner started. `None`: an older release started the task, so the task writes to its log
     /// directly.
-    fn reopen(&self, task: &TaskFile) -> Option<Moving> {
+    fn reopen(&self, task: &TaskFile) -> Option<TaskOutput> {
         let reader = pipe::open(&self.means.tasks.folder(task.number()).join(pipe::NAME)).ok()?;
         Some(self.output.attend(&task.order, reader))
     }
@@ -425,9 +430,9 @@ impl Supervisor {
         }
     }
 
-    fn set_share(&mut self, share: Share, connection: u64) {
+    fn set_share(&mut self, share: ResourceShare, connection: u64) {
         let is_capped = self.means.cgroups.as_ref().is_some_and(|cgroups| cgroups.set_share(share));
-        self.trouble.is_uncapped = !is_capped && Share { disk: None, ..share }.is_set();
+        self.trouble.is_uncapped = !is_capped && ResourceShare { disk: None, ..share }.is_set();
         self.trouble.is_full &= share.disk.is_some();
         self.counting = share.disk.map(|max| {
             let (folder, logs) = (self.means.tasks.top().to_owned(), self.output.logs.to_path_buf());
@@ -446,7 +451,7 @@ impl Supervisor {
         for task in self.recorded().await {
             if is_full && self.running.contains_key(&task.number()) {
                 let (signal, timeout_ms) = (task.order.spec.stop_signal, task.order.spec.stop_timeout_ms);
-                self.stop(task.number(), StopWish { signal, timeout_ms, failure: Some(share::FULL.into()), drains: false }).await;
+                self.stop(task.number(), StopRequest { signal, timeout_ms, failure: Some(share::FULL.into()), drains: false }).await;
             }
         }
         self.when_idle();
@@ -456,10 +461,10 @@ impl Supervisor {
     async fn carry_out(&mut self, id: u64, call: TaskCall, image: Option<Box<ImageConfig>>) -> bool {
         match call {
             TaskCall::Start { order, restarts, secrets } => {
-                return self.start(Request { order: *order, restarts, secrets, call: id, image }).await;
+                return self.start(StartRequest { order: *order, restarts, secrets, call: id, image }).await;
             }
             TaskCall::Stop { number, signal, timeout_ms, failure, drains } => {
-                self.stop(number, StopWish { signal, timeout_ms, failure, drains }).await
+                self.stop(number, StopRequest { signal, timeout_ms, failure, drains }).await
             }
             TaskCall::Pause { number, on } => {
                 if let Some(running) = self.running.get_mut(&number) {
@@ -482,7 +487,7 @@ impl Supervisor {
 
     /// Starts a task. Returns `true` if the outcome is already known (success or failure), and `false` if the task's container is still
     /// being built. The build continues in the background, so that it does not delay other calls.
-    async fn start(&mut self, request: Request) -> bool {
+    async fn start(&mut self, request: StartRequest) -> bool {
         let number = request.order.number;
         if let Some(running) = self.running.get(&number) {
             // The task is already running. Never start a second copy of it: report the running one.
@@ -507,7 +512,7 @@ impl Supervisor {
         let secrets = request.secrets.clone();
         let started = helpers::unblock(move || start::start(&node, &means, &switch, request, &taken)).await;
         match started {
-            Ok((Started { task, process, output, reserved }, building)) => {
+            Ok((StartedTask { task, process, output, reserved }, building)) => {
                 let (output, is_over) = (self.output.attend(&task.order, output), building.is_none());
                 let checks = Checks::of(&task, Some(secrets), false, &self.messages, &self.spawner);
                 self.attend(task, Some(process), Some(output), reserved, true, building);
@@ -533,14 +538,14 @@ impl Supervisor {
         }
     }
 
-    async fn beside(&self, number: TaskNumber) -> Result<Beside, String> {
+    async fn beside(&self, number: TaskNumber) -> Result<ExecTarget, String> {
         if self.renewal.is_some() {
             return Err("the program that runs the tasks is being replaced: try again".into());
         }
         let found = self.running.get(&number).map(|running| running.has_begun).zip(self.record_of(number).await);
         let (has_begun, task) = found.ok_or_else(|| format!("task {} does not run", number.0))?;
         let node = self.daemon.as_ref().map(|daemon| daemon.node.clone()).ok_or("no daemon is connected")?;
-        Ok(Beside { node, task, has_begun, means: self.means.clone(), over: self.beside_over.1.clone() })
+        Ok(ExecTarget { node, task, has_begun, means: self.means.clone(), over: self.beside_over.1.clone() })
     }
 
     async fn record_of(&self, number: TaskNumber) -> Option<TaskFile> {
@@ -553,15 +558,16 @@ impl Supervisor {
         &mut self,
         task: TaskFile,
         process: Option<ProcessHandle>,
-        output: Option<Moving>,
-        reserved: Reserved,
+        output: Option<TaskOutput>,
+        reserved: ReservedPorts,
         is_child: bool,
-        building: Option<Building>,
+        building: Option<PendingTask>,
     ) {
         let ((stop, wishes), (linked, opened)) = (async_channel::bounded(4), async_channel::bounded(1));
         let (number, kill) = (task.number(), stop.clone());
-        let lapse = self.means.lease.enforce(&task, move |why| drop(kill.try_send(StopWish { failure: Some(why), ..StopWish::KILL })));
-        self.running.insert(number, Running::new(&task, stop, linked, reserved, building.is_none()));
+        let lapse =
+            self.means.lease.enforce(&task, move |why| drop(kill.try_send(StopRequest { failure: Some(why), ..StopRequest::KILL })));
+        self.running.insert(number, RunningTask::new(&task, stop, linked, reserved, building.is_none()));
         if awaits_program(&task.order.service) {
             self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
         }
@@ -575,7 +581,7 @@ impl Supervisor {
         let call = task.call.unwrap_or_default();
         let (pid, looks) = (task.pid, task.has_own_network().then(|| self.messages.clone()));
         let first_pause = task.first_pause();
-        let watched = Watched { task, tasks: self.means.tasks.clone(), cgroups: self.means.cgroups.clone(), wishes, is_child, output };
+        let watched = WatchedTask { task, tasks: self.means.tasks.clone(), cgroups: self.means.cgroups.clone(), wishes, is_child, output };
         let (messages, is_service) = (self.messages.clone(), !self.ends_idle);
         let watch = async move {
             if let Some(building) = building {
@@ -614,12 +620,12 @@ impl Supervisor {
         self.spawner.spawn(watch.or(lapse)).detach();
     }
 
-    async fn stop(&mut self, number: TaskNumber, wish: StopWish) {
+    async fn stop(&mut self, number: TaskNumber, wish: StopRequest) {
         match self.running.get_mut(&number) {
             Some(running) => running.stop(wish),
             None => {
                 let task = self.record_of(number).await;
-                self.tell(number, task.map_or(TaskEvent::Ended(Exit::Unknown), |task| task.end()));
+                self.tell(number, task.map_or(TaskEvent::Ended(ProcessExit::Unknown), |task| task.end()));
             }
         }
     }
@@ -627,7 +633,7 @@ impl Supervisor {
     async fn forget(&mut self, number: TaskNumber) {
         if let Some(running) = self.running.get_mut(&number) {
             running.forget = true;
-            return self.stop(number, StopWish::KILL).await;
+            return self.stop(number, StopRequest::KILL).await;
         }
         let tasks = self.means.tasks.clone();
         if let Err(error) = helpers::unblock(move || tasks.forget(number)).await {

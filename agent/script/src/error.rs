@@ -6,13 +6,13 @@ use thiserror::Error;
 
 /// The place in the script, like `client.js: bootstrap()`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct ScriptLocation {
     pub file: String,
     /// `bootstrap()`, `every(1 s)`; `None` while the module itself is being evaluated.
     pub hook: Option<String>,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ScriptLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.hook {
             Some(hook) => write!(f, "{}: {hook}", self.file),
@@ -30,24 +30,24 @@ pub enum ScriptError {
     /// An exception thrown by the script, a syntax error, or a file that can't be read.
     /// `stack`: lines like `    at name (file:line:column)`; may be empty.
     #[error("{place} failed: {message}{}{stack}", if stack.is_empty() { "" } else { "\n" })]
-    Failed { place: Place, message: String, stack: String },
+    Failed { place: ScriptLocation, message: String, stack: String },
     #[error("{place} used more than {} MiB of memory and was stopped", limit_bytes >> 20)]
-    Memory { place: Place, limit_bytes: u64 },
+    Memory { place: ScriptLocation, limit_bytes: u64 },
     #[error("{place} is nested too deeply (it used up the stack) and was stopped")]
-    Stack { place: Place },
+    Stack { place: ScriptLocation },
     #[error("{place} ran for {} without a pause and was stopped (is there an endless loop?)", seconds(*limit))]
-    Hung { place: Place, limit: Duration },
+    Hung { place: ScriptLocation, limit: Duration },
     #[error("{place} used {} of processor time in total and was stopped", seconds(*limit))]
-    Greedy { place: Place, limit: Duration },
+    Greedy { place: ScriptLocation, limit: Duration },
     #[error("{place} did not finish within {} and was stopped", seconds(*limit))]
-    TooLong { place: Place, limit: Duration },
+    TooLong { place: ScriptLocation, limit: Duration },
     #[error("{place}: another process or the kernel killed the script executor (signal {signal})")]
-    Killed { place: Place, signal: i32 },
+    Killed { place: ScriptLocation, signal: i32 },
     #[error("{place}: the script executor ended unexpectedly ({status}): {words}")]
-    Crashed { place: Place, status: ExitStatus, words: String },
+    Crashed { place: ScriptLocation, status: ExitStatus, words: String },
     /// The executor sent invalid frames, its socket is broken, or it ended twice before it read the request.
     #[error("{place}: cannot communicate with the script executor")]
-    Talk { place: Place, source: io::Error },
+    Talk { place: ScriptLocation, source: io::Error },
 }
 
 impl ScriptError {

@@ -36,7 +36,7 @@ impl Modules {
 
 /// The cluster and the project that cluster.js is applied to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Home {
+pub struct ProjectContext {
     /// The cluster's name.
     pub cluster: String,
     /// The project that the modules belong to; empty: the cluster's first project.
@@ -55,7 +55,7 @@ pub enum Arg {
 /// What the script may do while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Mode {
+pub(crate) enum ScriptMode {
     /// client.js: the script may call the bootstrap functions.
     Client,
     /// cluster.js while it loads, in `init()` and in `configure()`: its declarations are collected, and nothing changes yet.
@@ -66,7 +66,7 @@ pub(crate) enum Mode {
 
 /// The function or expression to run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Target {
+pub(crate) enum CallTarget {
     /// An exported function. In `Live` mode it may be missing, and its return value is ignored.
     Hook(String),
     /// `configure(cluster)`, if the script exports it. The answer contains everything declared since the module started to load.
@@ -83,11 +83,19 @@ pub(crate) enum Target {
 pub(crate) enum ToChild {
     /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal` is set, the child refuses the script's
     /// calls of `run` and `fetch`. For `confined`, see `ScriptOptions`.
-    Start { modules: Modules, home: Option<Home>, memory_bytes: u64, idle_ms: u64, commands_max: usize, rehearsal: bool, confined: bool },
+    Start {
+        modules: Modules,
+        home: Option<ProjectContext>,
+        memory_bytes: u64,
+        idle_ms: u64,
+        commands_max: usize,
+        rehearsal: bool,
+        confined: bool,
+    },
     /// Evaluate this module. The answer is `Loaded` or `Failed`.
-    Load { file: String, mode: Mode },
+    Load { file: String, mode: ScriptMode },
     /// Call this target. The answer is `Done` or `Failed`.
-    Call { target: Target, args: Vec<Arg>, mode: Mode },
+    Call { target: CallTarget, args: Vec<Arg>, mode: ScriptMode },
     /// The answer to the `Operation` with the same id.
     Answer { id: u64, result: Result<Value, String> },
 }

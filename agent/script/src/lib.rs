@@ -26,11 +26,11 @@ mod spec;
 
 pub use child::child_main;
 pub use error::ScriptError;
-pub use frame::{Arg, Home, Modules};
-pub use host::{Declared, Exports, HostOps, Limits, ProviderModule, ProviderScript, ProviderScriptError, ScriptHost, ScriptOptions};
+pub use frame::{Arg, Modules, ProjectContext};
+pub use host::{Declarations, Exports, HostOps, Limits, ProviderModule, ProviderScript, ProviderScriptError, ScriptHost, ScriptOptions};
 pub use modules::{CALLERS_ENV, ModuleError, is_built_in, read_file, resolve};
 pub use spec::{
     SpecError,
-    build::{Build, BuildValue},
+    build::{BuildSpec, BuildValue},
     read_service,
 };

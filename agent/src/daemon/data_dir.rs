@@ -3,7 +3,7 @@
 //! When a node joins or originates a cluster, it writes `identity.toml` last. If this file exists, the node's key, its certificates and the
 //! store must exist too. If it is missing, the node joins or originates a cluster, and reuses its old key if it has one.
 
-use disco_core::logic::seal::Sealer;
+use disco_core::logic::seal::SecretCipher;
 use disco_model::{
     base::{
         codec,
@@ -12,7 +12,7 @@ use disco_model::{
     },
     network::link::LinkTable,
     query::ManagerAddress,
-    services::task::{Orders, TaskOrder},
+    services::task::{NodeOrders, TaskOrder},
 };
 use disco_os::{lock_file, lock_file::LockError, plain_file, process};
 use minicbor::{Decode, Encode};
@@ -50,25 +50,25 @@ pub(super) struct Identity {
 }
 
 const ASSIGNMENT: &str = "assignment";
-/// The name under which [`Sealer`] encrypts the ingress table in the file `assignment`. The secrets in that file are encrypted under a
+/// The name under which [`SecretCipher`] encrypts the ingress table in the file `assignment`. The secrets in that file are encrypted under a
 /// different name. Decryption needs the same name, so neither encrypted part can be passed off as the other.
 const INGRESS: &[u8] = b"assignment/ingress";
 
-/// The content of the file `assignment`: [`Orders`] with encrypted secrets and an encrypted ingress table. The unencrypted fields have the
-/// same CBOR field numbers as in `Orders`, so that an earlier release can read them.
+/// The content of the file `assignment`: [`NodeOrders`] with encrypted secrets and an encrypted ingress table. The unencrypted fields have the
+/// same CBOR field numbers as in `NodeOrders`, so that an earlier release can read them.
 #[derive(Encode, Decode)]
 struct Assignment {
     #[n(0)]
     index: u64,
     #[n(1)]
     tasks: Vec<TaskOrder>,
-    // Do not use the field numbers 2 and 4. In `Orders`, 2 is the unencrypted `secrets`, and 4 is `next_images`.
+    // Do not use the field numbers 2 and 4. In `NodeOrders`, 2 is the unencrypted `secrets`, and 4 is `next_images`.
     #[cbor(n(3), with = "minicbor::bytes")]
     sealed: Option<Vec<u8>>,
     #[n(5)]
     #[cbor(default)]
     links: Box<LinkTable>,
-    /// `Orders::ingress`, encrypted. Do not use the field number 6, because `Orders` uses it for the unencrypted `ingress`.
+    /// `NodeOrders::ingress`, encrypted. Do not use the field number 6, because `NodeOrders` uses it for the unencrypted `ingress`.
     #[cbor(n(7), with = "minicbor::bytes")]
     ingress: Option<Vec<u8>>,
 }
@@ -189,7 +189,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The file exists, but it cannot be read or parsed.
-    pub(crate) fn assignment(&self, sealer: &Sealer) -> Result<Option<Orders>, DataDirError> {
+    pub(crate) fn assignment(&self, sealer: &SecretCipher) -> Result<Option<NodeOrders>, DataDirError> {
         let path = self.file(ASSIGNMENT);
         let bytes = match plain_file::read(&path, FILE_BYTES_MAX) {
             Ok(bytes) => bytes,
@@ -202,7 +202,7 @@ impl DataDir {
         let ingress = ingress.map(|ingress| codec::decode(&ingress)).transpose().map_err(damaged)?.unwrap_or_default();
         let secrets = sealed.and_then(|sealed| sealer.open(ASSIGNMENT.as_bytes(), &sealed));
         let secrets = secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
-        Ok(Some(Orders {
+        Ok(Some(NodeOrders {
             index,
             tasks,
             secrets: secrets.unwrap_or_default(),
@@ -216,9 +216,9 @@ impl DataDir {
 
     /// Saves the node's orders. If they cannot be written, the old file is deleted, because following outdated orders is worse than having
     /// none.
-    pub(crate) fn save_assignment(&self, orders: Orders, sealer: &Sealer) -> Result<(), DataDirError> {
+    pub(crate) fn save_assignment(&self, orders: NodeOrders, sealer: &SecretCipher) -> Result<(), DataDirError> {
         // Do not save `next_images`: only updates need them, and no update continues without a leader.
-        let Orders { index, tasks, secrets, next_images: _, links, ingress, lease: _, tables: _ } = orders;
+        let NodeOrders { index, tasks, secrets, next_images: _, links, ingress, lease: _, tables: _ } = orders;
         let ingress = (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));
         let sealed = (!secrets.is_empty()).then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));
         self.save(ASSIGNMENT, &codec::encode(&Assignment { index, tasks, sealed, links, ingress })).inspect_err(|_| {
@@ -262,7 +262,7 @@ fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Dat
 mod tests {
     use super::*;
     use disco_model::projects::{
-        project::Project,
+        project::ProjectName,
         secret::{SecretName, SecretValue},
     };
 
@@ -304,14 +304,14 @@ mod tests {
     fn only_the_nodes_own_key_decrypts_the_secrets_of_an_assignment() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let dir = DataDir::open(folder.path()).expect("no other daemon uses the folder");
-        let (sealer, other) = (Sealer::new(&[1; 32]), Sealer::new(&[2; 32]));
-        let secret = (SecretName::new(Project::FIRST, "db"), SecretValue::new(b"hunter2".to_vec()));
-        let orders = Orders { index: 7, secrets: [secret].into(), ..Orders::default() };
+        let (sealer, other) = (SecretCipher::new(&[1; 32]), SecretCipher::new(&[2; 32]));
+        let secret = (SecretName::new(ProjectName::FIRST, "db"), SecretValue::new(b"hunter2".to_vec()));
+        let orders = NodeOrders { index: 7, secrets: [secret].into(), ..NodeOrders::default() };
         dir.save_assignment(orders.clone(), &sealer).expect("the disk works");
         let file = fs::read(dir.file(ASSIGNMENT)).expect("the file was written");
         assert!(!file.windows(7).any(|window| window == b"hunter2"));
         assert_eq!(dir.assignment(&sealer).expect("the file is complete"), Some(orders.clone()));
-        let without = Orders { secrets: Default::default(), ..orders };
+        let without = NodeOrders { secrets: Default::default(), ..orders };
         assert_eq!(dir.assignment(&other).expect("the file is complete"), Some(without.clone()));
         // An earlier release knows only the first two fields.
         let earlier = codec::decode::<Earlier>(&file).expect("an earlier release can read the file");

@@ -2,7 +2,7 @@
 
 use crate::drivers::inbox::ReplicaHandle;
 use disco_model::{
-    projects::project::Project,
+    projects::project::ProjectName,
     query::{Answer, Principal, Request},
 };
 use futures_lite::future::block_on;
@@ -17,7 +17,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(120);
 /// # Errors
 /// The JavaScript function has failed, or no answer came in time. The error is a message for the user.
 pub(super) fn evaluate(replica: &ReplicaHandle, expression: String) -> Result<(), String> {
-    let request = Request::Eval { project: Project::FIRST, expression };
+    let request = Request::Eval { project: ProjectName::FIRST, expression };
     match block_on(with_timeout(ANSWER_MAX, replica.ask(Principal::Admin, request))) {
         Some(Answer::Evaluated { error, .. }) if error.is_empty() => Ok(()),
         Some(Answer::Evaluated { error, .. }) => Err(error.lines().next().unwrap_or_default().to_owned()),

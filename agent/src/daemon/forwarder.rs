@@ -5,9 +5,9 @@ use super::process::{
     detach::{Detached, detach},
     telemetry,
 };
-use disco_model::services::runner::Resident;
+use disco_model::services::runner::ResidentProcess;
 use disco_net::{ingress, links};
-use disco_os::{resident::Life, syscall};
+use disco_os::{resident::ProcessLifeline, syscall};
 use lexopt::{Arg, Parser, ValueExt};
 use std::{ffi::OsString, io, path::PathBuf, process::ExitCode};
 
@@ -19,12 +19,12 @@ struct Arguments {
 }
 
 /// `arguments`: those after the name of the role.
-pub(super) fn main(role: Resident, arguments: impl Iterator<Item = OsString>) -> ExitCode {
+pub(super) fn main(role: ResidentProcess, arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let Err(error) = parse(arguments).map_err(io::Error::other).and_then(|arguments| live(role, arguments)) else {
         return ExitCode::SUCCESS;
     };
-    let what = if role == Resident::Ingress { "serve public names" } else { "forward connections between services" };
+    let what = if role == ResidentProcess::Ingress { "serve public names" } else { "forward connections between services" };
     eprintln!("error: cannot {what}\n  caused by: {error}");
     ExitCode::from(2)
 }
@@ -42,15 +42,15 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Arguments, lexopt:
     Ok(found)
 }
 
-fn live(role: Resident, Arguments { program, folder, runner }: Arguments) -> io::Result<()> {
-    let life = Life::take(program)?;
-    if role == Resident::Ingress {
+fn live(role: ResidentProcess, Arguments { program, folder, runner }: Arguments) -> io::Result<()> {
+    let life = ProcessLifeline::take(program)?;
+    if role == ResidentProcess::Ingress {
         ingress::process::drop_privileges()?;
     }
     if detach(false)? != Detached::Background {
         return Ok(());
     }
-    telemetry::start(telemetry::Filter::from_environment());
+    telemetry::start(telemetry::LogFilter::from_environment());
     syscall::give_back_memory();
-    if role == Resident::Ingress { ingress::process::run(life) } else { links::process::run(life, &folder, runner) }
+    if role == ResidentProcess::Ingress { ingress::process::run(life) } else { links::process::run(life, &folder, runner) }
 }

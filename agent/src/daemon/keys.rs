@@ -3,10 +3,10 @@
 
 use crate::drivers::api::Api;
 use disco_model::{
-    cluster::authority::Authorities,
+    cluster::authority::TrustedCas,
     io::{Input, Keyring},
 };
-use disco_pki::{FilesError, KeyFiles, PkiError, Subject, Trust};
+use disco_pki::{FilesError, KeyFiles, PkiError, Subject, TlsTrust};
 use futures_lite::future::or;
 use std::{sync::Arc, time::Duration};
 
@@ -39,14 +39,14 @@ pub(super) enum KeysError {
 #[derive(Clone)]
 pub(super) struct Keys {
     pub files: KeyFiles,
-    pub trust: Arc<Trust>,
+    pub trust: Arc<TlsTrust>,
     /// Wakes the renewal loop when the certificate may need to be renewed.
     due: async_channel::Sender<()>,
     heard_due: async_channel::Receiver<()>,
 }
 
 impl Keys {
-    pub(super) fn new(files: KeyFiles, trust: Arc<Trust>) -> Keys {
+    pub(super) fn new(files: KeyFiles, trust: Arc<TlsTrust>) -> Keys {
         let (due, heard_due) = async_channel::bounded(1);
         Keys { files, trust, due, heard_due }
     }
@@ -65,7 +65,7 @@ impl Keys {
     ///
     /// # Errors
     /// A file cannot be written.
-    pub(super) fn learn(&self, authorities: &Authorities) -> Result<bool, KeysError> {
+    pub(super) fn learn(&self, authorities: &TrustedCas) -> Result<bool, KeysError> {
         match self.trust.learn(authorities) {
             Ok(false) => Ok(false),
             Ok(true) => {

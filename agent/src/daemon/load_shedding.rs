@@ -2,8 +2,8 @@
 //!
 //! The node checks its memory use when new work arrives. It needs no timer for this, because the memory use of an idle node does not grow.
 
-use super::script::Script;
-use crate::drivers::memory_limit::Caps;
+use super::script::ScriptHandle;
+use crate::drivers::memory_limit::MemoryLimits;
 use disco_core::logic::load_shedding::{MemoryPressure, next_pressure};
 use proto::{CheckFreeMemory, FreeMemory};
 use std::{
@@ -14,16 +14,16 @@ use std::{
 /// The minimum time between two checks. A check is not free: it takes about 50 microseconds for each cgroup whose files it reads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-struct Seen {
+struct MemorySample {
     pressure: MemoryPressure,
     at: Option<Instant>,
 }
 
 /// Returns the function that the server calls before it accepts new work. If no memory limit is set, the function always reports enough
 /// memory. Each check reads the limit again, because the limit can change.
-pub(super) fn room(script: Script) -> CheckFreeMemory {
-    let Some(caps) = Caps::find() else { return CheckFreeMemory::default() };
-    let seen = Mutex::new(Seen { pressure: MemoryPressure::Low, at: None });
+pub(super) fn room(script: ScriptHandle) -> CheckFreeMemory {
+    let Some(caps) = MemoryLimits::find() else { return CheckFreeMemory::default() };
+    let seen = Mutex::new(MemorySample { pressure: MemoryPressure::Low, at: None });
     CheckFreeMemory(Arc::new(move || {
         let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
         if seen.at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
@@ -37,7 +37,7 @@ pub(super) fn room(script: Script) -> CheckFreeMemory {
     }))
 }
 
-fn check(seen: &mut Seen, caps: &Caps, script: &Script) {
+fn check(seen: &mut MemorySample, caps: &MemoryLimits, script: &ScriptHandle) {
     seen.at = Some(Instant::now());
     let Some((used, max)) = caps.nearest() else {
         seen.pressure = MemoryPressure::Low;

@@ -4,28 +4,28 @@
 
 use super::{
     clock::Clock, dns::evaluate, keys::Keys, process::service_manager::ServiceManager, provider_calls::Provider, saved_state::SavedState,
-    script::Script,
+    script::ScriptHandle,
 };
 use crate::drivers::{
     acme,
-    api::{Api, KeySockets, activity::Work, backup, copies, disk_use, pruning, tasks::load, volumes},
+    api::{Api, KeySockets, activity::ActivityKind, backup, copies, disk_use, pruning, tasks::load, volumes},
     dns,
     drains::Drains,
     inbox::{Inbox, ReplicaHandle},
     notify,
     peers::Peers,
-    runtime::Runtime,
+    runtime::TaskRuntime,
     store::StoreHandle,
 };
 use disco_core::logic::replica::Replica;
 use disco_model::{
-    io::{Effect, Input, Level},
+    io::{Effect, Input, LogLevel},
     services::task::TaskCall,
-    volumes::copies::Access,
+    volumes::copies::RepositoryAccess,
 };
 use disco_net::{
     ingress::Ingress,
-    links::{Links, SleepTalk},
+    links::{Links, SleepHandle},
 };
 use disco_os::helpers;
 use disco_runner::lease;
@@ -37,13 +37,13 @@ const BATCH: usize = 64;
 
 /// Why the loop ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Ended {
+pub(super) struct LoopExit {
     pub failed: bool,
     pub why: String,
 }
 
 /// The replica, and everything that its effects need.
-pub(crate) struct Pump {
+pub(crate) struct MainLoop {
     pub replica: Replica,
     pub clock: Clock,
     pub inbox: Inbox,
@@ -57,12 +57,12 @@ pub(crate) struct Pump {
     pub bucket_copies: Vec<smol::Task<()>>,
     pub pruning: Option<smol::Task<()>>,
     pub provider: Option<Provider>,
-    pub runtime: Runtime,
+    pub runtime: TaskRuntime,
     pub links: Links,
-    pub sleep: Option<SleepTalk>,
+    pub sleep: Option<SleepHandle>,
     pub ingress: Ingress,
     pub drains: Drains,
-    pub script: Script,
+    pub script: ScriptHandle,
     pub api: Arc<Api>,
     /// Gets each input before the replica does, and writes to the data dir whatever must survive a restart.
     pub saved: SavedState,
@@ -72,9 +72,9 @@ pub(crate) struct Pump {
     pub service_manager: Option<ServiceManager>,
 }
 
-impl Pump {
+impl MainLoop {
     /// Runs until the replica emits `Stop`, or until an essential part of the node fails.
-    pub(super) async fn run(mut self) -> Ended {
+    pub(super) async fn run(mut self) -> LoopExit {
         if let Some(service_manager) = &self.service_manager {
             service_manager.ready();
         }
@@ -101,7 +101,7 @@ impl Pump {
             };
             // Poll the timer first. Otherwise the replica would get no `Tick` during a flood of inputs.
             let Some(first) = futures_lite::future::or(tick, self.inbox.next()).await else {
-                return Ended { failed: true, why: "all drivers have stopped".into() };
+                return LoopExit { failed: true, why: "all drivers have stopped".into() };
             };
             if matches!(first, Input::Tick) {
                 set_for = None;
@@ -130,16 +130,16 @@ impl Pump {
             self.runtime.leave();
         }
         if matches!(input, Input::Provided { .. }) {
-            self.api.activity.note(Work::Routine);
+            self.api.activity.note(ActivityKind::Routine);
         }
         self.replica.handle(input, self.clock.now());
     }
 
-    fn carry_out(&mut self, effect: Effect) -> Option<Ended> {
+    fn carry_out(&mut self, effect: Effect) -> Option<LoopExit> {
         match effect {
             Effect::Persist { number, batch } => match &self.store {
                 Some(store) => store.persist(number, batch),
-                None => return Some(Ended { failed: true, why: "the store is damaged".into() }),
+                None => return Some(LoopExit { failed: true, why: "the store is damaged".into() }),
             },
             Effect::Send { node, address, to, messages, clocks } => self.peers.send(node, &address, to, messages, clocks),
             Effect::SendSnapshot { node, address, to, message, data } => self.peers.send_snapshot(node, &address, to, message, data),
@@ -152,7 +152,7 @@ impl Pump {
             Effect::DeleteVolume { node, address, name, number } => volumes::delete(&self.api, node, address, name, number),
             Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),
             Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),
-            Effect::CopyVolume(order) if matches!(order.keeper, Access::Node(_)) => copies::carry_out(&self.api, *order).detach(),
+            Effect::CopyVolume(order) if matches!(order.keeper, RepositoryAccess::Node(_)) => copies::carry_out(&self.api, *order).detach(),
             Effect::CopyVolume(order) => {
                 self.bucket_copies.retain(|copy| !copy.is_finished());
                 self.bucket_copies.push(copies::carry_out(&self.api, *order));
@@ -192,18 +192,18 @@ impl Pump {
                     match self.keys.learn(&access.authorities) {
                         Ok(true) => self.handle.report(Input::CertificateStatus(self.keys.trust.certificate_status())),
                         Ok(false) => {}
-                        Err(error) => return Some(Ended { failed: true, why: error.to_string() }),
+                        Err(error) => return Some(LoopExit { failed: true, why: error.to_string() }),
                     }
                     self.peers.keep_only(&access);
                     self.api.authorizer.learn(access);
                 }
-                self.api.activity.note(Work::Routine);
+                self.api.activity.note(ActivityKind::Routine);
                 self.api.changes.notify();
             }
             // Write the keyring synchronously, because the next effect may be a reply confirming that it has been stored.
             Effect::Keyring(keyring) => {
                 if let Err(error) = self.keys.set_keyring(keyring.as_ref()) {
-                    return Some(Ended { failed: true, why: error.to_string() });
+                    return Some(LoopExit { failed: true, why: error.to_string() });
                 }
             }
             Effect::Assignment(orders) => self.saved.assign(orders),
@@ -213,7 +213,7 @@ impl Pump {
                 self.runtime.carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
             }
             Effect::Task(call) => {
-                self.api.activity.note(Work::Asked);
+                self.api.activity.note(ActivityKind::Asked);
                 self.key_sockets.follow(&self.api, &call);
                 self.runtime.carry_out(call);
             }
@@ -241,11 +241,11 @@ impl Pump {
             Effect::Script { id, call } => self.script.call(id, call),
             Effect::ScriptEnd { project } => self.script.end(project),
             Effect::Log { level, text } => match level {
-                Level::Info => log::info!("{text}"),
-                Level::Warn => log::warn!("{text}"),
-                Level::Error => log::error!("{text}"),
+                LogLevel::Info => log::info!("{text}"),
+                LogLevel::Warn => log::warn!("{text}"),
+                LogLevel::Error => log::error!("{text}"),
             },
-            Effect::Stop { failed, why } => return Some(Ended { failed, why }),
+            Effect::Stop { failed, why } => return Some(LoopExit { failed, why }),
         }
         None
     }

@@ -22,8 +22,8 @@ mod startup;
 mod upgrade;
 
 use crate::drivers;
-use disco_core::logic::replica::Build;
-use disco_model::services::runner::Resident;
+use disco_core::logic::replica::BuildFeatures;
+use disco_model::services::runner::ResidentProcess;
 use disco_runner::{
     archives::{fill, unpack},
     container,
@@ -33,7 +33,7 @@ use disco_runner::{
 use std::process::ExitCode;
 
 /// Entry point of the binary: runs a node, or one of the helper processes that a node starts from its own binary.
-pub fn main(build: Build) -> ExitCode {
+pub fn main(build: BuildFeatures) -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {
         Some(argument) if argument == "__script" => disco_script::child_main(),
@@ -45,8 +45,8 @@ pub fn main(build: Build) -> ExitCode {
         Some(argument) if argument == "__copy" => child::main(arguments),
         Some(argument) if argument == "__prune" => drivers::copies::pruning::main(),
         Some(argument) if argument == "runner" => runner::main(arguments),
-        Some(argument) if argument == "links" => forwarder::main(Resident::Links, arguments),
-        Some(argument) if argument == "ingress" => forwarder::main(Resident::Ingress, arguments),
+        Some(argument) if argument == "links" => forwarder::main(ResidentProcess::Links, arguments),
+        Some(argument) if argument == "ingress" => forwarder::main(ResidentProcess::Ingress, arguments),
         Some(argument) if argument == "__door" => relay::main(arguments.next()),
         _ => run::main(build),
     }

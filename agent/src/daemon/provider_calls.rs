@@ -5,7 +5,7 @@ use super::config::ProviderConfig;
 use crate::drivers::{inbox::ReplicaHandle, provider_script};
 use disco_model::{
     base::ids::ClusterId,
-    io::{Input, Provided, ProviderCall},
+    io::{Input, ProviderCall, ProviderResult},
     projects::secret::SecretValue,
 };
 use disco_os::helpers;
@@ -35,7 +35,7 @@ enum Machines {
 }
 
 impl Machines {
-    fn carry_out(&self, call: &ProviderCall, script: Option<&SecretValue>) -> Provided {
+    fn carry_out(&self, call: &ProviderCall, script: Option<&SecretValue>) -> ProviderResult {
         let (cluster, own_address) = match self {
             Machines::BuiltIn(provider) => return disco_provider::carry_out(&**provider, call),
             Machines::Script { cluster, own_address } => (*cluster, own_address.clone()),
@@ -44,7 +44,7 @@ impl Machines {
             let provider = ScriptProvider::new(Box::new(move |function, args| Ok(script.call(function, args)?)), cluster, own_address);
             disco_provider::carry_out(&provider, call)
         });
-        outcome.unwrap_or_else(|why| Provided::Failed { why, final_: false })
+        outcome.unwrap_or_else(|why| ProviderResult::Failed { why, final_: false })
     }
 }
 
@@ -85,7 +85,7 @@ impl Provider {
     }
 
     /// The result that every provider call gets if this node has no provider configured.
-    pub(crate) fn absent() -> Provided {
-        Provided::Failed { why: "this node's configuration names no provider".into(), final_: false }
+    pub(crate) fn absent() -> ProviderResult {
+        ProviderResult::Failed { why: "this node's configuration names no provider".into(), final_: false }
     }
 }

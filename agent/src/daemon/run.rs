@@ -11,7 +11,7 @@ use super::{
     data_dir::{DataDir, DataDirError, Identity},
     keys::{Keys, KeysError},
     load_shedding,
-    main_loop::{Ended, Pump},
+    main_loop::{LoopExit, MainLoop},
     process::{
         detach::{Detached, detach},
         error_text, memory,
@@ -27,12 +27,12 @@ use super::{
     server::{ListenError, Server},
     startup::{
         first_node,
-        first_node::OriginError,
+        first_node::CreateClusterError,
         formation,
-        formation::Formed,
+        formation::FormationResult,
         image::{Image, ImageError},
         join,
-        join::{Applicant, JoinError},
+        join::{JoinApplicant, JoinError},
         replica_config::replica_config,
     },
     upgrade,
@@ -46,29 +46,29 @@ use crate::drivers::{
     inbox,
     inbox::ReplicaHandle,
     peers::Peers,
-    programs::{About, ProgramStore},
-    runtime::{Place, Runtime},
+    programs::{ProgramInfo, ProgramStore},
+    runtime::{RunnerLocation, TaskRuntime},
     store,
-    store::{Expect, Store, StoreError},
+    store::{OpenMode, Store, StoreError},
 };
 use disco_core::logic::{
     replica,
-    replica::{Build, Replica},
-    seal::Sealer,
+    replica::{BuildFeatures, Replica},
+    seal::SecretCipher,
 };
 use disco_model::{
     base::{
         error_chain::with_causes,
         ids::{ClusterId, NodeId},
     },
-    cluster::{condition::Condition, node::OnStop},
-    io::{Input, Keyring, Restored},
+    cluster::{condition::NodeCondition, node::OnStop},
+    io::{Input, Keyring, StoredState},
     problem::JOIN_AGAIN,
     services::runner::NodeInfo,
 };
 use disco_net::{ingress::Ingress, links, links::Links};
 use disco_os::{helpers, machine, syscall, syscall::Resource};
-use disco_pki::{CallerVerifier, FilesError, JoinToken, KeyFiles, PkiError, Trust};
+use disco_pki::{CallerVerifier, FilesError, JoinToken, KeyFiles, PkiError, TlsTrust};
 use disco_provider::{ProviderError, aws::AwsConfig};
 use futures_lite::{
     FutureExt,
@@ -99,7 +99,7 @@ enum RunError {
     #[error("cannot join the cluster")]
     Join(#[from] JoinError),
     #[error("cannot originate the cluster")]
-    Origin(#[from] OriginError),
+    Origin(#[from] CreateClusterError),
     #[error("cannot use the image")]
     Image(#[from] ImageError),
     #[error(transparent)]
@@ -134,7 +134,7 @@ impl RunError {
             RunError::Config(error) => error.hint(),
             RunError::DataDir(DataDirError::InUse { .. }) => Some("stop it first, or use a different --data-dir".into()),
             RunError::NoCluster(_) => Some("set `originate = true`, or `seeds` and `token` (from `disco token create`)".into()),
-            RunError::Origin(OriginError::Store(StoreError::Unexpected { .. }))
+            RunError::Origin(CreateClusterError::Store(StoreError::Unexpected { .. }))
             | RunError::Join(JoinError::Store(StoreError::Unexpected { .. })) => {
                 Some(format!("put this node's identity.toml back. Or {JOIN_AGAIN}"))
             }
@@ -154,7 +154,7 @@ impl RunError {
 }
 
 /// Runs the process from start to end. `build`: which commands this program understands, and how it applies them.
-pub fn main(build: Build) -> ExitCode {
+pub fn main(build: BuildFeatures) -> ExitCode {
     syscall::tune_memory();
     // A core dump would contain the cluster's keys and the tasks' secrets. A process may always lower its own limit.
     let _ = syscall::set_soft_limit(Resource::Core, Some(0));
@@ -173,7 +173,7 @@ pub fn main(build: Build) -> ExitCode {
             return ExitCode::from(STOPPED);
         }
         Ok(Invocation::Check) => {
-            print!("{}", About { version: crate::VERSION.into(), commands_known: build.kinds_known }.text());
+            print!("{}", ProgramInfo { version: crate::VERSION.into(), commands_known: build.kinds_known }.text());
             return ExitCode::from(STOPPED);
         }
         Err(error) => return print_error(&error.into()),
@@ -189,7 +189,7 @@ fn print_error(error: &RunError) -> ExitCode {
     ExitCode::from(FAILED)
 }
 
-fn live(config: Config, build: Build) -> Result<(), RunError> {
+fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     // The first process of a container must reap orphans, such as a runner that has ended.
     if std::process::id() == 1
         && let syscall::Fork::Parent { child } = syscall::fork().map_err(|error| RunError::System("fork", error))?
@@ -235,7 +235,7 @@ async fn node(
     signals_fd: File,
     spawner: Spawner,
     program: Program,
-) -> Result<Ended, RunError> {
+) -> Result<LoopExit, RunError> {
     // A node that joins would open the store too.
     let tried = if data_dir.identity()?.is_some() { tried } else { Ok(tried?) };
     let signals = Signals::new(signals_fd).map_err(|error| RunError::System("read signals", error))?;
@@ -249,7 +249,7 @@ async fn node(
     };
     match or(becoming, stop).await? {
         Some(identity) => Ok(begin(config, (data_dir, tried), identity, advertised, signals, spawner, program)?.live().await),
-        None => Ok(Ended { failed: false, why: "asked to stop".into() }),
+        None => Ok(LoopExit { failed: false, why: "asked to stop".into() }),
     }
 }
 
@@ -268,13 +268,13 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
     if config.seeds.is_empty() || token.is_none() && !config.originate {
         return Err(RunError::NoCluster(data_dir.path().display().to_string()));
     }
-    let applicant = Applicant::new(data_dir, config, token, name.clone(), advertised, spawner.clone())?;
+    let applicant = JoinApplicant::new(data_dir, config, token, name.clone(), advertised, spawner.clone())?;
     if !config.originate {
         return Ok(join::join(applicant, &config.seeds).await?);
     }
     match formation::look_around(applicant, config, image.as_ref(), spawner).await? {
-        Formed::Joined(identity) => Ok(*identity),
-        Formed::Originate => Ok(first_node::originate(data_dir, config, image.as_ref(), name)?),
+        FormationResult::Joined(identity) => Ok(*identity),
+        FormationResult::Originate => Ok(first_node::originate(data_dir, config, image.as_ref(), name)?),
     }
 }
 
@@ -284,12 +284,12 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
 /// for all its locals, even for those that it needs only at its start, and touches every page of that space. This used to cost 0.3 MB that
 /// was never returned to the kernel.
 struct RunningNode {
-    ended: BoxedLocal<Ended>,
+    ended: BoxedLocal<LoopExit>,
     background: [smol::Task<()>; 5],
 }
 
 impl RunningNode {
-    async fn live(self) -> Ended {
+    async fn live(self) -> LoopExit {
         let ended = self.ended.await;
         log::info!("the node is stopping: {}", ended.why);
         async_io::Timer::after(LAST_REPLIES_WAIT).await;
@@ -311,19 +311,20 @@ fn begin(
     program: Program,
 ) -> Result<RunningNode, RunError> {
     let files = KeyFiles::new(data_dir.path());
-    let keys = Keys::new(files.clone(), Trust::new());
+    let keys = Keys::new(files.clone(), TlsTrust::new());
     let (key, (certificates, known)) = (files.key()?, files.all_certificates()?);
     let unusable = |error| RunError::Certificate(data_dir.path().display().to_string(), error);
     keys.trust.install_all(&certificates, &key, known).map_err(unusable)?;
     check_certificate(&keys.trust, &identity)?;
     // Opening the store writes to it, so we read the key and the certificates first. If they are damaged, the store stays untouched.
     let store_path = data_dir.file(STORE);
-    let has_tasks = || data_dir.assignment(&Sealer::new(&key)).is_ok_and(|orders| orders.is_some_and(|orders| !orders.tasks.is_empty()));
-    let (mut store, damage) = match tried.and_then(|()| Store::open(&store_path, Expect::Existing)) {
+    let has_tasks =
+        || data_dir.assignment(&SecretCipher::new(&key)).is_ok_and(|orders| orders.is_some_and(|orders| !orders.tasks.is_empty()));
+    let (mut store, damage) = match tried.and_then(|()| Store::open(&store_path, OpenMode::Existing)) {
         Ok(store) => (Some(store), None),
         // Its tasks need no store, so the node goes on like a worker.
         Err(error) if error.is_damage() && !identity.originating && has_tasks() => {
-            let damage = Condition::StoreDamaged(error.to_string());
+            let damage = NodeCondition::StoreDamaged(error.to_string());
             print_error(&error.into());
             (None, Some(damage))
         }
@@ -348,12 +349,17 @@ fn begin(
     let peers = Peers::new(spawner.clone(), handle.clone(), Box::new(move |expected| trust.client_tls(expected)));
     let callers = CallerVerifier::new(identity.cluster, keys.trust.clone(), syscall::effective_uid());
     let mirrors = config.registry_mirrors.clone();
-    let setting =
-        images::Setting { folder: data_dir.file("images"), program: "/proc/self/exe".into(), authorities: None, patience: None, mirrors };
+    let setting = images::ImageSettings {
+        folder: data_dir.file("images"),
+        program: "/proc/self/exe".into(),
+        authorities: None,
+        patience: None,
+        mirrors,
+    };
     let neighbours = images::Neighbours { replica: handle.clone(), peers: peers.clone() };
     let images = Images::among(setting, Some(neighbours)).map_err(|error| RunError::System("make the folder for images", error))?;
     let runtime = runtime(&data_dir, &identity, &advertised, &config, images.clone(), &spawner, &handle)?;
-    let place = links::Place {
+    let place = links::ProcessSetup {
         node: identity.node,
         host: host_of(&advertised),
         folder: data_dir.path().to_owned(),
@@ -473,7 +479,7 @@ fn begin(
     };
     let served = server.serve(spawner);
     let service_manager = ServiceManager::find(clock.now().mono);
-    let pump = Pump {
+    let pump = MainLoop {
         sleep: None,
         replica,
         clock,
@@ -511,17 +517,21 @@ fn runtime(
     images: Arc<Images>,
     spawner: &Spawner,
     handle: &ReplicaHandle,
-) -> Result<Runtime, RunError> {
+) -> Result<TaskRuntime, RunError> {
     let folder = data_dir.file("tasks");
     let (name, volumes_device) = (identity.name.clone(), config.volumes_device.as_ref().map(|path| path.display().to_string()));
     let node_info =
         NodeInfo { node: identity.node, name, host: host_of(advertised), cluster: identity.cluster, volumes_device, share: config.share };
     // Use /proc/self/exe, not the program's path: another program may have replaced the file before the first task starts.
-    let place =
-        Place { tasks: folder.clone(), logs: data_dir.file("logs"), program: "/proc/self/exe".into(), service: config.runner.clone() };
+    let place = RunnerLocation {
+        tasks: folder.clone(),
+        logs: data_dir.file("logs"),
+        program: "/proc/self/exe".into(),
+        service: config.runner.clone(),
+    };
     let replica_handle = handle.clone();
     let report = Arc::new(move |input| replica_handle.report(input));
-    Runtime::start(place, node_info, images, spawner, report).map_err(|error| RunError::Tasks(folder.display().to_string(), error))
+    TaskRuntime::start(place, node_info, images, spawner, report).map_err(|error| RunError::Tasks(folder.display().to_string(), error))
 }
 
 /// Returns the host of an address that has the form `host:port`.
@@ -531,7 +541,7 @@ fn host_of(advertised: &str) -> String {
 
 /// Loads the keyring. Only a member of the Raft group may have one. If this node has a keyring but is not a member, a crash has interrupted
 /// a change of its membership. The keyring is then deleted, because the leader sends it again if necessary.
-fn keyring_of(keys: &Keys, restored: &Restored, originating: bool) -> Result<Option<Keyring>, RunError> {
+fn keyring_of(keys: &Keys, restored: &StoredState, originating: bool) -> Result<Option<Keyring>, RunError> {
     let keyring = keys.files.keyring()?;
     let entitled = restored.member.is_some() || originating;
     if keyring.is_some() && !entitled {
@@ -547,7 +557,7 @@ fn keyring_of(keys: &Keys, restored: &Restored, originating: bool) -> Result<Opt
 
 /// Checks that the certificate and `identity.toml` belong to the same node. Otherwise this node would have one identity in TLS and another
 /// identity in the cluster's state.
-fn check_certificate(trust: &Trust, identity: &Identity) -> Result<(), RunError> {
+fn check_certificate(trust: &TlsTrust, identity: &Identity) -> Result<(), RunError> {
     let shown = trust.identity().expect("the certificate was just installed");
     if (shown.cluster, &shown.subject) == (identity.cluster, &disco_pki::Subject::Node(identity.node)) {
         return Ok(());

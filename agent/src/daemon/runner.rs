@@ -11,10 +11,10 @@ use super::process::{
     detach::{Detached, detach},
     telemetry,
 };
-use crate::drivers::runtime::renew::{Renewed, renew};
+use crate::drivers::runtime::renew::{RenewOutcome, renew};
 use disco_model::services::runner::RUNNER_PID;
 use disco_os::{digest::Digest, process::ProcessRecord, syscall, user};
-use disco_runner::{Prepared, Setting, Starter, end_recorded, renewal, renewal::Inherited};
+use disco_runner::{PreparedRunner, RunnerSettings, Starter, end_recorded, renewal, renewal::InheritedDescriptors};
 use lexopt::{Arg, Parser, ValueExt};
 use std::{
     ffi::OsString,
@@ -59,9 +59,9 @@ fn replace(socket: &Path) -> ExitCode {
             println!(
                 "{}",
                 match renewed {
-                    Renewed::Now => "the process that runs the tasks has this program now",
-                    Renewed::Before => "the process that runs the tasks has this program already",
-                    Renewed::NoRunner => "no process runs tasks here",
+                    RenewOutcome::Now => "the process that runs the tasks has this program now",
+                    RenewOutcome::Before => "the process that runs the tasks has this program already",
+                    RenewOutcome::NoRunner => "no process runs tasks here",
                 }
             );
             ExitCode::SUCCESS
@@ -73,7 +73,7 @@ fn replace(socket: &Path) -> ExitCode {
     }
 }
 
-fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(Setting, Option<Inherited>), lexopt::Error> {
+fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(RunnerSettings, Option<InheritedDescriptors>), lexopt::Error> {
     let mut parser = Parser::from_args(arguments);
     let (mut folder, mut logs, mut node, mut user, mut socket, mut inherited) = (None, None, None, None, None, None);
     while let Some(argument) = parser.next()? {
@@ -85,7 +85,8 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(Setting, Option<I
             Arg::Long("socket") => socket = Some(PathBuf::from(parser.value()?)),
             Arg::Long("renewed") if inherited.is_none() => {
                 let numbers = parser.value()?.string()?;
-                inherited = Some(Inherited::take(&numbers).ok_or_else(|| format!("{numbers} are not the descriptors of a runner"))?);
+                inherited =
+                    Some(InheritedDescriptors::take(&numbers).ok_or_else(|| format!("{numbers} are not the descriptors of a runner"))?);
             }
             other => return Err(other.unexpected()),
         }
@@ -98,27 +99,27 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(Setting, Option<I
         }
         _ => return Err("either `--node` or `--user` is needed".into()),
     };
-    let setting = Setting { folder: folder.ok_or_else(|| missing("folder"))?, logs: logs.ok_or_else(|| missing("logs"))?, starter };
+    let setting = RunnerSettings { folder: folder.ok_or_else(|| missing("folder"))?, logs: logs.ok_or_else(|| missing("logs"))?, starter };
     Ok((setting, inherited))
 }
 
 /// Runs the runner until it is not needed any more. If the runner forks into the background, the foreground process returns at once.
-fn live((setting, inherited): (Setting, Option<Inherited>)) -> io::Result<()> {
+fn live((setting, inherited): (RunnerSettings, Option<InheritedDescriptors>)) -> io::Result<()> {
     match inherited {
-        Some(inherited) => run(Prepared::renewed(setting, inherited)?),
+        Some(inherited) => run(PreparedRunner::renewed(setting, inherited)?),
         None => begin(setting)?.map_or(Ok(()), run),
     }
 }
 
 /// Creates the socket and, if the daemon started this process, forks into the background. `None`: this process must exit, because another
 /// process does the work.
-fn begin(setting: Setting) -> io::Result<Option<Prepared>> {
+fn begin(setting: RunnerSettings) -> io::Result<Option<PreparedRunner>> {
     // The runner runs for a long time, so it must close the file descriptors that it inherited from its parent.
     syscall::close_descriptors_from(3)?;
     let record = setting.folder.join(RUNNER_PID);
     let is_service = matches!(setting.starter, Starter::ServiceManager { .. });
     // Create the socket before the fork. That way, the daemon can connect as soon as the foreground process exits.
-    let Some(prepared) = Prepared::new(setting)? else { return Ok(None) };
+    let Some(prepared) = PreparedRunner::new(setting)? else { return Ok(None) };
     if !is_service && detach(false)? != Detached::Background {
         return Ok(None);
     }
@@ -128,8 +129,8 @@ fn begin(setting: Setting) -> io::Result<Option<Prepared>> {
     Ok(Some(prepared))
 }
 
-fn run(prepared: Prepared) -> io::Result<()> {
-    telemetry::start(telemetry::Filter::from_environment());
+fn run(prepared: PreparedRunner) -> io::Result<()> {
+    telemetry::start(telemetry::LogFilter::from_environment());
     syscall::give_back_memory();
     let executor = Arc::new(smol::Executor::new());
     // Do not use smol::block_on; `run.rs` explains why.

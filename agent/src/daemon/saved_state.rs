@@ -2,15 +2,15 @@
 //! (The keys and the store are saved elsewhere.) If saving fails, the node logs the error and continues.
 
 use super::data_dir::{DataDir, DataDirError, Identity};
-use disco_core::logic::seal::Sealer;
-use disco_model::{io::Input, query::ManagerAddress, services::task::Orders};
+use disco_core::logic::seal::SecretCipher;
+use disco_model::{io::Input, query::ManagerAddress, services::task::NodeOrders};
 
 pub(super) struct SavedState {
     data_dir: DataDir,
     identity: Identity,
     managers: Vec<ManagerAddress>,
     /// Encrypts the secrets in the saved orders.
-    sealer: Sealer,
+    sealer: SecretCipher,
 }
 
 impl SavedState {
@@ -20,7 +20,7 @@ impl SavedState {
     /// The list of managers cannot be read.
     pub(super) fn open(data_dir: DataDir, identity: Identity, key: &[u8]) -> Result<SavedState, DataDirError> {
         let managers = data_dir.managers()?;
-        Ok(SavedState { data_dir, identity, managers, sealer: Sealer::new(key) })
+        Ok(SavedState { data_dir, identity, managers, sealer: SecretCipher::new(key) })
     }
 
     pub(super) fn identity(&self) -> &Identity {
@@ -34,7 +34,7 @@ impl SavedState {
 
     /// Reads the node's last orders, which the node follows if no manager answers after a restart. If the orders cannot be read, the node
     /// starts no tasks until a manager answers.
-    pub(crate) fn assignment(&self) -> Option<Orders> {
+    pub(crate) fn assignment(&self) -> Option<NodeOrders> {
         self.data_dir.assignment(&self.sealer).unwrap_or_else(|error| {
             log::warn!("{error}; this node starts no tasks until a manager answers");
             None
@@ -56,7 +56,7 @@ impl SavedState {
     }
 
     /// Saves new orders, which say what this node must run from now on.
-    pub(crate) fn assign(&self, orders: Orders) {
+    pub(crate) fn assign(&self, orders: NodeOrders) {
         if let Err(error) = self.data_dir.save_assignment(orders, &self.sealer) {
             // This error is not fatal, because the node needs the saved orders only if no manager answers after a restart. In that case the
             // node starts no tasks, because `save_assignment` has deleted the old orders.

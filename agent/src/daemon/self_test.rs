@@ -1,19 +1,19 @@
 //! Tests this node's disks and processes again and again, and tells the replica what is wrong. Deletes unused images when room is short.
 
 use crate::drivers::{
-    disk_space::Room,
+    disk_space::SpaceRequests,
     inbox::ReplicaHandle,
     runtime::{Fetches, exec::RunnerHandle},
 };
 use async_io::Timer;
 use disco_model::{
     base::limits::{CONDITIONS_MAX, DISK_AMPLE_BYTES, DISK_FULL_PERCENT, DISK_SHORT_PERCENT, SELF_TEST_EVERY_MS},
-    cluster::condition::{Condition, DiskState, NodeDisk},
+    cluster::condition::{DiskState, NodeCondition, NodeDisk},
     io::Input,
-    services::runner::Resident,
+    services::runner::ResidentProcess,
 };
 use disco_net::{ingress::Ingress, links::Links};
-use disco_os::{disk, free_space, helpers, reserve::Reserve, syscall};
+use disco_os::{disk, free_space, helpers, reserve::DiskReserve, syscall};
 use futures_lite::{FutureExt, future::zip};
 use proto::{Spawner, with_timeout};
 use std::{
@@ -41,11 +41,11 @@ pub(super) struct SelfTest {
     pub links: Links,
     pub ingress: Ingress,
     pub fetches: Arc<Fetches>,
-    pub room: Arc<Room>,
+    pub room: Arc<SpaceRequests>,
     pub replica: ReplicaHandle,
     pub spawner: Spawner,
     /// What holds as long as this process runs.
-    pub lasting: Option<Condition>,
+    pub lasting: Option<NodeCondition>,
 }
 
 /// Why the node asks the leader for room.
@@ -113,9 +113,9 @@ impl SelfTest {
                     disks.push(other);
                 }
             }
-            let mut list: Vec<Condition> = self.lasting.iter().chain(&of_processes).cloned().collect();
-            list.extend(wants_room.map(|_| Condition::RoomWanted(round)));
-            list.extend(freed.filter(|(_, at)| at.elapsed() < EVERY).map(|(bytes, _)| Condition::RoomFreed(bytes)));
+            let mut list: Vec<NodeCondition> = self.lasting.iter().chain(&of_processes).cloned().collect();
+            list.extend(wants_room.map(|_| NodeCondition::RoomWanted(round)));
+            list.extend(freed.filter(|(_, at)| at.elapsed() < EVERY).map(|(bytes, _)| NodeCondition::RoomFreed(bytes)));
             list.extend(disks.into_iter().filter_map(|disk| judge(disk, &told)));
             list.truncate(CONDITIONS_MAX);
             // A leader may still have the list of the daemon before this one.
@@ -161,27 +161,30 @@ impl SelfTest {
         self.spawner.0.spawn(async move { runner.disks().await })
     }
 
-    async fn test_processes(&self) -> Vec<Condition> {
+    async fn test_processes(&self) -> Vec<NodeCondition> {
         let test = async |role, answer: &mut (dyn Future<Output = io::Result<()>> + Unpin + Send)| {
             let why = match with_timeout(ANSWERS_WITHIN, answer).await {
                 Some(answer) => format!("does not run: {}", answer.err()?),
                 None => "does not answer".into(),
             };
-            Some(Condition::ProcessFails { role, why })
+            Some(NodeCondition::ProcessFails { role, why })
         };
         let (mut runner, mut links, mut ingress) =
             (Box::pin(self.runner.ping()), Box::pin(self.links.ping()), Box::pin(self.ingress.ping()));
-        let (runner, (links, ingress)) =
-            zip(test(Resident::Runner, &mut runner), zip(test(Resident::Links, &mut links), test(Resident::Ingress, &mut ingress))).await;
-        let ingress = ingress.or_else(|| self.ingress.facts().problem.map(Condition::PortClosed));
-        let network = with_timeout(ANSWERS_WITHIN, self.runner.network_trouble()).await.flatten().map(Condition::NetworkBlocked);
+        let (runner, (links, ingress)) = zip(
+            test(ResidentProcess::Runner, &mut runner),
+            zip(test(ResidentProcess::Links, &mut links), test(ResidentProcess::Ingress, &mut ingress)),
+        )
+        .await;
+        let ingress = ingress.or_else(|| self.ingress.facts().problem.map(NodeCondition::PortClosed));
+        let network = with_timeout(ANSWERS_WITHIN, self.runner.network_trouble()).await.flatten().map(NodeCondition::NetworkBlocked);
         [runner, links, ingress, network].into_iter().flatten().collect()
     }
 }
 
 fn test_data_dir(folder: &Path) -> DiskState {
     let disk = NodeDisk { name: folder.display().to_string(), is_system: true };
-    Reserve::of(folder).fill();
+    DiskReserve::of(folder).fill();
     disk::test(disk.clone(), folder, Some(&folder.join("lock"))).unwrap_or_else(|error| DiskState {
         disk,
         device: 0,
@@ -192,21 +195,21 @@ fn test_data_dir(folder: &Path) -> DiskState {
     })
 }
 
-fn is_alike(one: &Condition, other: &Condition) -> bool {
+fn is_alike(one: &NodeCondition, other: &NodeCondition) -> bool {
     match (one, other) {
-        (Condition::ProcessFails { role, .. }, Condition::ProcessFails { role: other, .. }) => role == other,
+        (NodeCondition::ProcessFails { role, .. }, NodeCondition::ProcessFails { role: other, .. }) => role == other,
         _ => discriminant(one) == discriminant(other),
     }
 }
 
 /// A full disk stays full until it is no longer short, so that its problem does not come and go.
-fn judge(DiskState { disk, free, used_percent, failure, lacks_inodes, .. }: DiskState, before: &[Condition]) -> Option<Condition> {
+fn judge(DiskState { disk, free, used_percent, failure, lacks_inodes, .. }: DiskState, before: &[NodeCondition]) -> Option<NodeCondition> {
     if let Some(why) = failure {
-        return Some(Condition::DiskFails { disk, why });
+        return Some(NodeCondition::DiskFails { disk, why });
     }
-    let was_full = before.iter().any(|one| matches!(one, Condition::DiskFull { disk: other, .. } if *other == disk));
+    let was_full = before.iter().any(|one| matches!(one, NodeCondition::DiskFull { disk: other, .. } if *other == disk));
     let is_full = used_percent >= if was_full { DISK_SHORT_PERCENT } else { DISK_FULL_PERCENT };
-    (is_full && (lacks_inodes || free < DISK_AMPLE_BYTES)).then_some(Condition::DiskFull {
+    (is_full && (lacks_inodes || free < DISK_AMPLE_BYTES)).then_some(NodeCondition::DiskFull {
         disk,
         free: free / STEP_BYTES * STEP_BYTES,
         lacks_inodes,

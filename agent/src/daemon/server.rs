@@ -1,10 +1,10 @@
 //! The sockets on which a node answers: its port, and `control.sock` for callers on the same machine.
 
-use super::{config::Config, data_dir::DataDir, main_loop::Ended};
+use super::{config::Config, data_dir::DataDir, main_loop::LoopExit};
 use crate::drivers::api::{Api, NodeHealth};
 use disco_model::base::limits;
 use disco_net::links::Links;
-use disco_pki::Trust;
+use disco_pki::TlsTrust;
 use futures_lite::future::or;
 use proto::{CheckFreeMemory, CountPeers, IdentifyCaller, Listener, Routes, ServerLimits, Spawner, TakeLink};
 use std::{io, sync::Arc, time::Duration};
@@ -30,7 +30,7 @@ impl Server {
     pub(super) fn listen(
         config: &Config,
         data_dir: &DataDir,
-        trust: &Arc<Trust>,
+        trust: &Arc<TlsTrust>,
         api: &Arc<Api>,
         free_memory: CheckFreeMemory,
         links: Links,
@@ -48,13 +48,13 @@ impl Server {
     }
 
     /// Answers callers until a socket fails.
-    pub(super) async fn serve(self, spawner: Spawner) -> Ended {
+    pub(super) async fn serve(self, spawner: Spawner) -> LoopExit {
         let Server { port, socket, routes, health, limits } = self;
         let (port_limits, port_routes) = (limits.clone(), routes.clone());
         let routes = routes.health(health);
         let both = or(proto::serve(spawner.clone(), port, port_routes, port_limits), proto::serve(spawner, socket, routes, limits));
         let why = both.await.map_or_else(|error| error.to_string(), |()| "it was closed unexpectedly".to_owned());
-        Ended { failed: true, why: format!("a listening socket failed: {why}") }
+        LoopExit { failed: true, why: format!("a listening socket failed: {why}") }
     }
 }
 

@@ -2,14 +2,14 @@
 
 use super::config::ProviderConfig;
 use crate::drivers::programs::ProgramStore;
-use disco_core::logic::replica::Build;
+use disco_core::logic::replica::BuildFeatures;
 use disco_os::process::execute;
 use std::{ffi::OsString, io, process::Command};
 
 /// The features that this build supports, and the store of all programs on this node.
 pub(super) struct Program {
     pub store: ProgramStore,
-    pub build: Build,
+    pub build: BuildFeatures,
 }
 
 /// The service manager always starts the installed program, but a later upgrade may have chosen another program. In that case, this

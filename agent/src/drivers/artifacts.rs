@@ -26,7 +26,7 @@ pub(crate) struct Artifacts {
 }
 
 /// A program that is being sent.
-pub struct Outgoing {
+pub struct OutgoingArtifact {
     pub length: u64,
     pub chunks: Receiver<io::Result<Bytes>>,
 }
@@ -59,10 +59,10 @@ impl Artifacts {
     ///
     /// # Errors
     /// A file cannot be opened or read.
-    pub(crate) async fn send(&self, wanted: Digest) -> io::Result<Option<Outgoing>> {
+    pub(crate) async fn send(&self, wanted: Digest) -> io::Result<Option<OutgoingArtifact>> {
         let artifacts = self.clone();
         let Some(file) = helpers::unblock(move || artifacts.find(&wanted)).await? else { return Ok(None) };
-        Ok(Some(Outgoing { length: file.metadata()?.len(), chunks: chunks(file) }))
+        Ok(Some(OutgoingArtifact { length: file.metadata()?.len(), chunks: chunks(file) }))
     }
 }
 

@@ -10,18 +10,18 @@ use std::{
 const WANTED_FOR: Duration = Duration::from_secs(45);
 
 #[derive(Debug)]
-pub struct Room {
+pub struct SpaceRequests {
     wanted: Mutex<Option<(u64, Instant)>>,
     news: (Sender<()>, Receiver<()>),
 }
 
-impl Default for Room {
-    fn default() -> Room {
-        Room { wanted: Mutex::default(), news: async_channel::bounded(1) }
+impl Default for SpaceRequests {
+    fn default() -> SpaceRequests {
+        SpaceRequests { wanted: Mutex::default(), news: async_channel::bounded(1) }
     }
 }
 
-impl Room {
+impl SpaceRequests {
     /// Asks that `room::left` of the data dir become this large.
     pub(crate) fn want(&self, bytes: u64) {
         *self.wanted.lock().unwrap_or_else(PoisonError::into_inner) = Some((bytes, Instant::now()));

@@ -10,10 +10,10 @@
 
 use async_channel::{Receiver, Sender, TrySendError};
 use disco_model::{
-    base::{digest::Digest, ids::Ticket, limits},
+    base::{digest::Digest, ids::RequestTicket, limits},
     io::Input,
     projects::{
-        project::Project,
+        project::ProjectName,
         secret::{SecretValue, TaskSecrets},
     },
     query::{Answer, ImageSources, Principal, Request},
@@ -34,7 +34,7 @@ pub fn open() -> (ReplicaHandle, Inbox) {
     let (results, sure_out) = async_channel::unbounded();
     let (peers, peers_out) = async_channel::bounded(PEERS_LANE);
     let (requests, requests_out) = async_channel::bounded(REQUESTS_LANE);
-    let handle = ReplicaHandle(Arc::new(Shared { results, peers, requests, waiting: Mutex::default() }));
+    let handle = ReplicaHandle(Arc::new(InboxState { results, peers, requests, waiting: Mutex::default() }));
     (handle, Inbox { results: sure_out, peers: peers_out, requests: requests_out })
 }
 
@@ -62,9 +62,9 @@ impl Inbox {
 
 /// A handle to send requests to the replica. Clones share it.
 #[derive(Clone)]
-pub struct ReplicaHandle(Arc<Shared>);
+pub struct ReplicaHandle(Arc<InboxState>);
 
-struct Shared {
+struct InboxState {
     results: Sender<Input>,
     peers: Sender<Input>,
     requests: Sender<Input>,
@@ -74,7 +74,7 @@ struct Shared {
 #[derive(Default)]
 struct Waiting {
     last: u64,
-    replies: BTreeMap<Ticket, Sender<Answer>>,
+    replies: BTreeMap<RequestTicket, Sender<Answer>>,
 }
 
 impl ReplicaHandle {
@@ -100,7 +100,7 @@ impl ReplicaHandle {
     ///
     /// # Errors
     /// The replica cannot answer now.
-    pub(crate) async fn registry_login(&self, project: &Project, host: &str) -> Result<Option<SecretValue>, Answer> {
+    pub(crate) async fn registry_login(&self, project: &ProjectName, host: &str) -> Result<Option<SecretValue>, Answer> {
         let request = Request::RegistryLogin { project: project.clone(), host: host.to_owned() };
         match self.ask(Principal::Admin, request).await {
             Answer::RegistryLogin(login) => Ok(login),
@@ -120,7 +120,7 @@ impl ReplicaHandle {
     }
 
     /// Like `ask`, for another kind of input that carries a ticket.
-    pub async fn put(&self, input: impl FnOnce(Ticket) -> Input) -> Answer {
+    pub async fn put(&self, input: impl FnOnce(RequestTicket) -> Input) -> Answer {
         let Some((asking, reply)) = self.ticket() else { return Answer::Busy };
         let sent = match self.0.requests.try_send(input(asking.ticket)) {
             // A large cluster has more nodes than the queue has places, and all may report at once. The tickets limit how many wait.
@@ -150,23 +150,23 @@ impl ReplicaHandle {
     }
 
     /// Sends the answer to the caller. Does nothing if the caller has stopped waiting.
-    pub fn answer(&self, ticket: Ticket, answer: Answer) {
+    pub fn answer(&self, ticket: RequestTicket, answer: Answer) {
         let reply = self.waiting().replies.remove(&ticket);
         if let Some(reply) = reply {
             let _ = reply.try_send(answer);
         }
     }
 
-    fn ticket(&self) -> Option<(Asking<'_>, Receiver<Answer>)> {
+    fn ticket(&self) -> Option<(PendingRequest<'_>, Receiver<Answer>)> {
         let mut waiting = self.waiting();
         if waiting.replies.len() >= limits::REQUESTS_PENDING_MAX + limits::READS_PENDING_MAX {
             return None;
         }
         waiting.last += 1;
-        let ticket = Ticket(waiting.last);
+        let ticket = RequestTicket(waiting.last);
         let (reply, answer) = async_channel::bounded(1);
         waiting.replies.insert(ticket, reply);
-        Some((Asking { handle: self, ticket }, answer))
+        Some((PendingRequest { handle: self, ticket }, answer))
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
@@ -179,12 +179,12 @@ fn stopping() -> Answer {
 }
 
 /// Cancels the request in the replica if the caller stops waiting before the answer arrives.
-struct Asking<'a> {
+struct PendingRequest<'a> {
     handle: &'a ReplicaHandle,
-    ticket: Ticket,
+    ticket: RequestTicket,
 }
 
-impl Drop for Asking<'_> {
+impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
         let unanswered = self.handle.waiting().replies.remove(&self.ticket).is_some();
         if unanswered {
@@ -224,7 +224,7 @@ mod tests {
             assert!(poll_once(handle.ask(Principal::Admin, read())).await.is_none());
         });
         let cancelled = inbox.try_next().expect("a cancellation should have arrived");
-        assert!(matches!(cancelled, Input::Cancelled { ticket: Ticket(1) }));
+        assert!(matches!(cancelled, Input::Cancelled { ticket: RequestTicket(1) }));
     }
 
     #[test]

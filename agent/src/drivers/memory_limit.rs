@@ -11,14 +11,14 @@ use std::{
 
 /// The control groups that contain this process. Other processes in these groups count against the same limits.
 #[derive(Clone, Debug)]
-pub(crate) struct Caps(Vec<PathBuf>);
+pub(crate) struct MemoryLimits(Vec<PathBuf>);
 
-impl Caps {
+impl MemoryLimits {
     /// `None`: there is no v2 hierarchy with the memory controller, so the limits are unknown.
-    pub(crate) fn find() -> Option<Caps> {
+    pub(crate) fn find() -> Option<MemoryLimits> {
         let own = groups::own()?;
         let groups: Vec<PathBuf> = own.ancestors().filter(|group| group.join("memory.max").exists()).map(Path::to_owned).collect();
-        (!groups.is_empty()).then_some(Caps(groups))
+        (!groups.is_empty()).then_some(MemoryLimits(groups))
     }
 
     /// Finds the group that is closest to its limit. Returns the group's usage and its limit, in bytes. The usage excludes memory that the
@@ -70,7 +70,7 @@ mod tests {
         let free = group("free", "max\n", "900\n", "anon 900\n");
         let wide = group("wide", "1000\n", "600\n", "active_file 500\n");
         let narrow = group("narrow", "400\n", "100\n", "anon 100\n");
-        assert_eq!(Caps(vec![free.clone(), wide, narrow]).nearest(), Some((100, 400)));
-        assert_eq!(Caps(vec![free]).nearest(), None);
+        assert_eq!(MemoryLimits(vec![free.clone(), wide, narrow]).nearest(), Some((100, 400)));
+        assert_eq!(MemoryLimits(vec![free]).nearest(), None);
     }
 }

@@ -3,7 +3,7 @@
 //! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others read `text`, and Discord reads `content`.
 //! Programs read the other fields. `docs/json.md` describes all of them.
 
-use disco_model::cluster::notice::{Line, Notice, shown};
+use disco_model::cluster::notice::{Notice, NoticeLine, shown};
 use disco_os::helpers;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn send(url: &str, body: &Value) -> Result<(), String> {
 
 fn body(notice: &Notice) -> Value {
     let text = text(notice);
-    let list = |problems: &[Line]| problems.iter().map(|p| json!({ "about": p.about, "text": p.text })).collect::<Vec<_>>();
+    let list = |problems: &[NoticeLine]| problems.iter().map(|p| json!({ "about": p.about, "text": p.text })).collect::<Vec<_>>();
     json!({
         "text": for_slack(&text),
         "content": text,
@@ -80,8 +80,8 @@ mod tests {
             url: "https://x".into(),
             cluster: "lab".into(),
             is_first: false,
-            begun: vec![Line::new("script", "the script failed: <!channel> & @everyone")],
-            ended: vec![Line::new("node n2 lost", "node n2 is lost: silent for 5 s")],
+            begun: vec![NoticeLine::new("script", "the script failed: <!channel> & @everyone")],
+            ended: vec![NoticeLine::new("node n2 lost", "node n2 is lost: silent for 5 s")],
             more: 2,
         }
     }
@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(body["content"], text);
         assert_eq!(body["text"], text.replace('&', "&amp;").replace("<!channel>", "&lt;!channel&gt;"));
         assert_eq!(body["ended"], json!([{ "about": "node n2 lost", "text": "node n2 is lost: silent for 5 s" }]));
-        let long = Notice { begun: vec![Line::new("a", "ä".repeat(3_000))], ..notice() };
+        let long = Notice { begun: vec![NoticeLine::new("a", "ä".repeat(3_000))], ..notice() };
         assert!(super::text(&long).chars().count() < 2_000);
     }
 

@@ -10,7 +10,7 @@ use super::artifacts::Artifacts;
 use async_channel::Receiver;
 use disco_model::{
     base::codec,
-    cluster::program::{Programs, Start, Trial},
+    cluster::program::{InstalledPrograms, StartupProgram, UpgradeTrial},
 };
 use disco_os::{
     digest::{Digest, Hasher},
@@ -44,12 +44,12 @@ const DISK_RESERVE: u64 = 32 * 1024 * 1024;
 
 /// The programs in `programs/`. Clones share their state.
 #[derive(Clone)]
-pub struct ProgramStore(Arc<Shared>);
+pub struct ProgramStore(Arc<ProgramStoreState>);
 
-struct Shared {
+struct ProgramStoreState {
     folder: PathBuf,
     artifacts: Artifacts,
-    record: Mutex<Programs>,
+    record: Mutex<InstalledPrograms>,
     restarts: AtomicBool,
     /// Whether the running program must restart after it has stopped its work.
     starts_again: AtomicBool,
@@ -60,20 +60,20 @@ struct Shared {
 
 /// What a program reports about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct About {
+pub struct ProgramInfo {
     pub version: String,
     pub commands_known: u32,
 }
 
-impl About {
+impl ProgramInfo {
     /// The output of `discod --check`.
     pub fn text(&self) -> String {
         format!("{}\ncommands {}\n", self.version, self.commands_known)
     }
 
-    fn parse(text: &str) -> Option<About> {
+    fn parse(text: &str) -> Option<ProgramInfo> {
         let (version, commands) = text.trim_end().split_once("\ncommands ")?;
-        Some(About { version: version.to_owned(), commands_known: commands.parse().ok()? })
+        Some(ProgramInfo { version: version.to_owned(), commands_known: commands.parse().ok()? })
     }
 }
 
@@ -94,10 +94,10 @@ impl ProgramStore {
                         aside.display()
                     );
                     fs::rename(folder.join("record"), &aside)?;
-                    Programs::default()
+                    InstalledPrograms::default()
                 }
             },
-            Err(error) if error.kind() == ErrorKind::NotFound => Programs::default(),
+            Err(error) if error.kind() == ErrorKind::NotFound => InstalledPrograms::default(),
             Err(error) => return Err(error),
         };
         let artifacts = Artifacts::new(data_dir);
@@ -108,7 +108,7 @@ impl ProgramStore {
         }
         let (record, restarts, writes) = (Mutex::new(record), AtomicBool::new(false), AtomicU32::new(0));
         let starts_again = AtomicBool::new(false);
-        Ok(ProgramStore(Arc::new(Shared { folder, artifacts, record, restarts, starts_again, commands_known, writes })))
+        Ok(ProgramStore(Arc::new(ProgramStoreState { folder, artifacts, record, restarts, starts_again, commands_known, writes })))
     }
 
     /// The folder with all data of this node.
@@ -134,12 +134,12 @@ impl ProgramStore {
         self.0.artifacts.clone()
     }
 
-    pub fn record(&self) -> Programs {
+    pub fn record(&self) -> InstalledPrograms {
         self.lock().clone()
     }
 
     /// Returns the trial of the running program, or `None` if the program is not on trial.
-    pub(crate) fn trial(&self) -> Option<Trial> {
+    pub(crate) fn trial(&self) -> Option<UpgradeTrial> {
         let trial = self.lock().trial.clone().filter(|trial| trial.begun)?;
         self.own().is_ok_and(|own| own.as_str() == trial.program).then_some(trial)
     }
@@ -149,7 +149,7 @@ impl ProgramStore {
     ///
     /// # Errors
     /// The running program cannot be read, or the record cannot be written.
-    pub(crate) fn at_start(&self) -> io::Result<Option<Start>> {
+    pub(crate) fn at_start(&self) -> io::Result<Option<StartupProgram>> {
         if self.running().is_some() || self.lock().installed.is_empty() {
             return Ok(None);
         }
@@ -190,16 +190,16 @@ impl ProgramStore {
     }
 
     /// The program to run after this process has stopped its work. `None`: the process was not stopped to start another program.
-    pub(crate) fn after_stop(&self) -> Option<Start> {
+    pub(crate) fn after_stop(&self) -> Option<StartupProgram> {
         if !self.0.restarts.load(Ordering::Relaxed) {
             return None;
         }
-        self.change(Programs::next_start).inspect_err(|error| log::error!("cannot start another program: {error}")).ok()
+        self.change(InstalledPrograms::next_start).inspect_err(|error| log::error!("cannot start another program: {error}")).ok()
     }
 
     /// Replaces this process with another program. Returns only if that fails. If the program was on trial, the trial is then recorded as
     /// failed.
-    pub fn start(&self, start: &Start, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Error {
+    pub fn start(&self, start: &StartupProgram, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Error {
         let path = self.path(&start.program);
         log::info!("starting program {}{}", short(&start.program), if start.within_s.is_some() { ", on trial" } else { "" });
         log::logger().flush();
@@ -222,7 +222,7 @@ impl ProgramStore {
     /// # Errors
     /// `NotFound`: this node does not have the program. `InvalidInput`: it does not run on this machine, or cannot read the
     /// log. Other errors: a file cannot be read or written.
-    pub fn try_next(&self, wanted: &Digest, within_s: u32, commands_needed: u32, returns: bool) -> io::Result<About> {
+    pub fn try_next(&self, wanted: &Digest, within_s: u32, commands_needed: u32, returns: bool) -> io::Result<ProgramInfo> {
         if std::process::id() == 1 {
             // Process 1 receives only signals for which it has a handler (signal(7), pid_namespaces(7)), so the trial's alarm could not
             // kill it.
@@ -255,7 +255,7 @@ impl ProgramStore {
     /// # Errors
     /// The record cannot be written. The trial then continues.
     pub(crate) fn confirm(&self) -> io::Result<()> {
-        self.change(Programs::confirm)?;
+        self.change(InstalledPrograms::confirm)?;
         syscall::end_after(0);
         Ok(())
     }
@@ -362,7 +362,7 @@ impl ProgramStore {
     }
 
     /// Changes the record, first on disk and then in memory.
-    fn change<T>(&self, act: impl FnOnce(&mut Programs) -> T) -> io::Result<T> {
+    fn change<T>(&self, act: impl FnOnce(&mut InstalledPrograms) -> T) -> io::Result<T> {
         let mut record = self.lock();
         let mut changed = record.clone();
         let done = act(&mut changed);
@@ -378,7 +378,7 @@ impl ProgramStore {
         Ok(done)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Programs> {
+    fn lock(&self) -> MutexGuard<'_, InstalledPrograms> {
         self.0.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -398,9 +398,9 @@ pub fn short(program: &str) -> &str {
 }
 
 /// Runs a program with `--check`. This also shows that the program runs on this machine.
-fn check(path: &Path) -> io::Result<About> {
+fn check(path: &Path) -> io::Result<ProgramInfo> {
     let output = answer_of(path, &["--check"])?;
-    About::parse(&output).ok_or_else(|| Error::new(ErrorKind::InvalidInput, "the program does not report its version"))
+    ProgramInfo::parse(&output).ok_or_else(|| Error::new(ErrorKind::InvalidInput, "the program does not report its version"))
 }
 
 #[cfg(test)]
@@ -429,8 +429,8 @@ mod tests {
         store.take(&digest, 64, &pieces).expect("the disk works");
         assert!(store.has(&digest));
         let about = check(&store.path(digest.as_str())).expect("a shell runs it");
-        assert_eq!(about, About { version: "discod 9".into(), commands_known: 9 });
-        assert_eq!(About::parse(&about.text()), Some(about));
+        assert_eq!(about, ProgramInfo { version: "discod 9".into(), commands_known: 9 });
+        assert_eq!(ProgramInfo::parse(&about.text()), Some(about));
         let (other, _) = program("something else");
         let (_, pieces) = program("something els");
         assert_eq!(store.take(&other, 64, &pieces).expect_err("an incomplete program is refused").kind(), ErrorKind::InvalidData);

@@ -4,7 +4,7 @@ use crate::{
     daemon::{Daemon, address},
     intruder::Intruder,
 };
-use disco_pki::{KeyFiles, Trust};
+use disco_pki::{KeyFiles, TlsTrust};
 use proto::{
     Listener, Routes, ServerLimits, Spawner,
     v1::{self, join_server::Join},
@@ -27,7 +27,7 @@ impl Impostor {
     pub fn posing_as(victim: &Daemon, target: &Daemon) -> Impostor {
         let files = KeyFiles::new(&victim.data());
         let (certificate, ca) = files.certificates().expect("the node has joined");
-        let trust = Trust::new();
+        let trust = TlsTrust::new();
         trust.install(&certificate, &files.key().expect("the node has joined"), &ca).expect("the key belongs to the certificate");
         let (address, heard) = (address(), Arc::<Mutex<Vec<v1::JoinRequest>>>::default());
         let (stop, stopped) = async_channel::bounded(1);

@@ -1,6 +1,6 @@
 //! Tests with real daemons: the certificate authority is replaced while the cluster keeps running.
 
-use disco_model::cluster::authority::Certificate;
+use disco_model::cluster::authority::CaCertificate;
 use disco_pki::{KeyFiles, ca_digest};
 use proto::v1::{self, write_request::Op};
 use testkit::{
@@ -9,7 +9,7 @@ use testkit::{
 };
 use tonic::Code;
 
-fn trusted(node: &Daemon) -> Vec<Certificate> {
+fn trusted(node: &Daemon) -> Vec<CaCertificate> {
     KeyFiles::new(&node.data()).all_certificates().expect("the node has its files").1.trusted
 }
 

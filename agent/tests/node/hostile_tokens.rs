@@ -244,7 +244,7 @@ fn a_join_request_is_valid_only_on_its_connection_and_a_download_pass_is_no_join
         // A man in the middle could forward the signed request on another connection, or send it again later.
         let not_ours = ["is not signed for this connection"];
         assert_refused(replayed.join_client().join(signed.clone()).await, Code::FailedPrecondition, &not_ours);
-        let disco_pki::FetchPass(proof) = token.fetch_pass();
+        let disco_pki::FetchToken(proof) = token.fetch_pass();
         let mut with_pass = signed.clone();
         let inner = with_pass.signed.as_mut().expect("the request has a signature");
         inner.proof = Some(v1::TokenProof { key: proof.shown.key.0, signature: proof.signature, launch: String::new() });

@@ -19,7 +19,7 @@ const LINES: usize = 300;
 
 /// The child process, which writes the log.
 fn child() {
-    telemetry::start(telemetry::Filter::default());
+    telemetry::start(telemetry::LogFilter::default());
     for n in 1..=LINES {
         log::info!("line {n} of {LINES}{}", env::var(FILLER).unwrap_or_default());
         log::debug!("not wanted");

@@ -3,10 +3,10 @@
 //! The writer is a second process of this test program, started with `STORE_CRASH_CHILD` set. It runs only the test `child`, which
 //! writes batches until it is killed or fails, and prints the number of each acknowledged batch.
 
-use agent::drivers::store::{Expect, Store, StoreError, spawn};
+use agent::drivers::store::{OpenMode, Store, StoreError, spawn};
 use disco_model::{
     base::ids::MemberId,
-    io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
+    io::{LogRecord, RaftSeat, SnapshotRecord, StorageBatch, StoredState},
 };
 use disco_os::{syscall, syscall::Resource};
 use std::{
@@ -22,16 +22,16 @@ const FILE_BYTES_MAX: &str = "STORE_CRASH_FILE_BYTES_MAX";
 const SNAPSHOT_EVERY: u64 = 50;
 
 /// The content of batch `number`: one entry, its hard state, and in some batches a snapshot that compacts the log.
-fn batch(number: u64) -> Batch {
+fn batch(number: u64) -> StorageBatch {
     let snapshot = number.is_multiple_of(SNAPSHOT_EVERY).then(|| SnapshotRecord {
         index: number - 5,
         meta: number.to_le_bytes().to_vec(),
         data: Arc::new(vec![number as u8; 70_000 + number as usize % 1000]),
         reset_log: false,
     });
-    Batch {
+    StorageBatch {
         sets_aside: false,
-        seat: (number == 1).then_some(Seat::Take(MemberId(7))),
+        seat: (number == 1).then_some(RaftSeat::Take(MemberId(7))),
         snapshot,
         entries: vec![LogRecord { index: number, bytes: entry(number) }],
         hard_state: Some(number.to_le_bytes().to_vec()),
@@ -46,9 +46,9 @@ fn entry(number: u64) -> Vec<u8> {
 
 /// Returns the number of the last batch in a store. Checks that the store's content is exactly the result of writing all batches up to that
 /// number.
-fn last_batch(restored: &Restored) -> u64 {
+fn last_batch(restored: &StoredState) -> u64 {
     let Some(hard_state) = &restored.hard_state else {
-        assert_eq!(*restored, Restored::default(), "a store without hard state must be empty");
+        assert_eq!(*restored, StoredState::default(), "a store without hard state must be empty");
         return 0;
     };
     let last = u64::from_le_bytes(hard_state.as_slice().try_into().expect("batches write 8 bytes"));
@@ -71,7 +71,7 @@ fn child(path: &Path) {
         syscall::set_soft_limit(Resource::Fsize, Some(bytes.parse().expect("the test writes a number")))
             .expect("lowering a limit is allowed");
     }
-    let expect = if path.exists() { Expect::Existing } else { Expect::New };
+    let expect = if path.exists() { OpenMode::Existing } else { OpenMode::New };
     let mut store = Store::open(path, expect).expect("the store opens");
     let (tell, told) = mpsc::channel();
     let mut number = last_batch(&store.load());
@@ -165,7 +165,7 @@ impl Chance {
 fn filled(batches: u64) -> (tempfile::TempDir, PathBuf) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("store.redb");
-    let mut store = Store::open(&path, Expect::New).expect("the store can be created");
+    let mut store = Store::open(&path, OpenMode::New).expect("the store can be created");
     for number in 1..=batches {
         store.write(&batch(number)).expect("the disk works");
     }
@@ -174,7 +174,7 @@ fn filled(batches: u64) -> (tempfile::TempDir, PathBuf) {
 }
 
 fn reopened(path: &Path) -> u64 {
-    last_batch(&Store::open(path, Expect::Existing).expect("the store opens").load())
+    last_batch(&Store::open(path, OpenMode::Existing).expect("the store opens").load())
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn kill_9_at_any_moment_loses_no_acknowledged_batch() {
 fn a_missing_store_is_an_error_and_no_new_one_is_created() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("store.redb");
-    let error = Store::open(&path, Expect::Existing).expect_err("the store is missing");
+    let error = Store::open(&path, OpenMode::Existing).expect_err("the store is missing");
     assert!(matches!(error, StoreError::Missing { .. }), "{error}");
     assert!(error.to_string().contains(path.to_str().expect("the path is UTF-8")), "{error}");
     assert!(!path.exists(), "opening must not create a store");
@@ -219,14 +219,14 @@ fn a_missing_store_is_an_error_and_no_new_one_is_created() {
 fn a_new_store_does_not_replace_one_with_data() {
     let (_folder, path) = filled(3);
     let before = fs::read(&path).expect("readable");
-    let error = Store::open(&path, Expect::New).expect_err("a store with data must not be replaced");
+    let error = Store::open(&path, OpenMode::New).expect_err("a store with data must not be replaced");
     assert!(matches!(error, StoreError::Unexpected { .. }), "{error}");
     assert_eq!(fs::read(&path).expect("readable"), before);
     // If a node is killed during its first start, before it has an identity, it may leave an empty or half-written store. In both cases, a
     // new store may replace the file.
     let (_folder, path) = filled(0);
     fs::write(path.with_extension("new"), b"half").expect("writable");
-    assert_eq!(last_batch(&Store::open(&path, Expect::New).expect("an empty store may be replaced").load()), 0);
+    assert_eq!(last_batch(&Store::open(&path, OpenMode::New).expect("an empty store may be replaced").load()), 0);
 }
 
 /// Returns two stores. The writer of the first store was killed, so redb has to repair that store. The second store was closed properly.
@@ -257,7 +257,7 @@ fn a_damaged_byte_is_reported_or_has_no_effect() {
             let mut damaged = whole.clone();
             damaged[position] ^= flip;
             fs::write(&copy, &damaged).expect("writable");
-            match Store::open(&copy, Expect::Existing) {
+            match Store::open(&copy, OpenMode::Existing) {
                 Ok(mut store) => {
                     let last = last_batch(&store.load());
                     // The other bits of byte 9 say how to choose between the two commits. The kill may have come after a commit was
@@ -290,7 +290,7 @@ fn a_truncated_store_is_an_error() {
             [0, 1, 8, 9, 100, 320, 4095, 4096, 8192, whole.len() / 2, whole.len() / 2 / 4096 * 4096, whole.len() - 4096, whole.len() - 1]
         {
             fs::write(&copy, &whole[..len]).expect("writable");
-            match Store::open(&copy, Expect::Existing) {
+            match Store::open(&copy, OpenMode::Existing) {
                 Ok(mut store) => assert_eq!(last_batch(&store.load()), last, "cut at {len}"),
                 Err(error) => {
                     assert!(matches!(error, StoreError::Corrupt { .. }), "cut at {len}: {error}");
@@ -307,7 +307,7 @@ fn files_of_other_programs_are_refused_as_a_store() {
     let foreign = |name: &str, make: &dyn Fn(&Path)| {
         let path = folder.path().join(name);
         make(&path);
-        let error = Store::open(&path, Expect::Existing).expect_err(name);
+        let error = Store::open(&path, OpenMode::Existing).expect_err(name);
         assert!(matches!(error, StoreError::Foreign { .. }), "{name}: {error}");
     };
     foreign("text", &|path| fs::write(path, "name = \"n1\"\n".repeat(1000)).expect("writable"));
@@ -329,7 +329,7 @@ fn files_of_other_programs_are_refused_as_a_store() {
             .expect("writable");
         transaction.commit().expect("writable");
     }
-    let error = Store::open(&path, Expect::Existing).expect_err("a store of a later release is refused");
+    let error = Store::open(&path, OpenMode::Existing).expect_err("a store of a later release is refused");
     assert!(matches!(error, StoreError::Version { found: 9, .. }), "{error}");
 }
 
@@ -357,13 +357,15 @@ fn batches_replace_entries_or_the_whole_log_and_a_batch_with_a_gap_is_refused() 
     let (_folder, path) = filled(9);
     let reopen = |store: Store| {
         drop(store);
-        Store::open(&path, Expect::Existing).expect("the store opens")
+        Store::open(&path, OpenMode::Existing).expect("the store opens")
     };
     let entries =
         |range: std::ops::RangeInclusive<u64>, fill: u8| range.map(|index| LogRecord { index, bytes: vec![fill; 3] }).collect::<Vec<_>>();
-    let mut store = Store::open(&path, Expect::Existing).expect("the store opens");
+    let mut store = Store::open(&path, OpenMode::Existing).expect("the store opens");
 
-    store.write(&Batch { entries: entries(6..=7, 1), ..Batch::default() }).expect("entries from the new first index on are replaced");
+    store
+        .write(&StorageBatch { entries: entries(6..=7, 1), ..StorageBatch::default() })
+        .expect("entries from the new first index on are replaced");
     let mut store = reopen(store);
     let restored = store.load();
     assert_eq!(restored.entries.last(), Some(&LogRecord { index: 7, bytes: vec![1; 3] }));
@@ -371,36 +373,36 @@ fn batches_replace_entries_or_the_whole_log_and_a_batch_with_a_gap_is_refused() 
 
     let snapshot = SnapshotRecord { index: 5, meta: b"m".to_vec(), data: Arc::new(vec![]), reset_log: true };
     store
-        .write(&Batch { snapshot: Some(snapshot.clone()), entries: entries(6..=6, 2), ..Batch::default() })
+        .write(&StorageBatch { snapshot: Some(snapshot.clone()), entries: entries(6..=6, 2), ..StorageBatch::default() })
         .expect("a received snapshot replaces the log");
     let mut store = reopen(store);
     let restored = store.load();
     assert_eq!((restored.entries, restored.snapshot), (entries(6..=6, 2), Some(SnapshotRecord { reset_log: false, ..snapshot })));
 
-    store.write(&Batch { seat: Some(Seat::Leave), ..Batch::default() }).expect("a node that leaves deletes everything");
+    store.write(&StorageBatch { seat: Some(RaftSeat::Leave), ..StorageBatch::default() }).expect("a node that leaves deletes everything");
     let mut store = reopen(store);
-    assert_eq!(store.load(), Restored::default());
+    assert_eq!(store.load(), StoredState::default());
 
     let error = store
-        .write(&Batch { entries: [entries(1..=1, 1), entries(3..=3, 1)].concat(), ..Batch::default() })
+        .write(&StorageBatch { entries: [entries(1..=1, 1), entries(3..=3, 1)].concat(), ..StorageBatch::default() })
         .expect_err("a batch with a gap must be refused");
     assert!(matches!(error, StoreError::Batch { .. }), "{error}");
     assert!(matches!(
-        store.write(&Batch::default()).expect_err("a store that has failed refuses further batches"),
+        store.write(&StorageBatch::default()).expect_err("a store that has failed refuses further batches"),
         StoreError::Broken { .. }
     ));
-    assert_eq!(reopen(store).load(), Restored::default());
+    assert_eq!(reopen(store).load(), StoredState::default());
 }
 
 #[test]
 fn the_file_stays_small_under_endless_writes() {
     let (_folder, path) = filled(0);
-    let mut store = Store::open(&path, Expect::New).expect("a new store");
+    let mut store = Store::open(&path, OpenMode::New).expect("a new store");
     let mut size_max = 0;
     for last in (10..=20_000).step_by(10) {
         // Write ten entries at a time: each batch waits until the disk has synced, which can be slow.
         let entries = (last - 9..=last).map(|index| LogRecord { index, bytes: entry(index) }).collect();
-        store.write(&Batch { entries, ..batch(last) }).expect("the disk works");
+        store.write(&StorageBatch { entries, ..batch(last) }).expect("the disk works");
         size_max = size_max.max(fs::metadata(&path).expect("the file exists").len());
     }
     println!("largest file: {} KiB", size_max / 1024);

@@ -12,7 +12,7 @@ pub mod units;
 
 pub use table::Command;
 
-use crate::{compose::read_options::Adjustments, terminal::message::Failure};
+use crate::{compose::read_options::CommandOverrides, terminal::message::Failure};
 use disco_model::base::spelling::nearest;
 use spec::ParsedArguments;
 use std::{ffi::OsString, path::PathBuf};
@@ -20,7 +20,7 @@ use table::Spec;
 
 /// The flags that every command takes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Global {
+pub struct GlobalFlags {
     pub dir: Option<PathBuf>,
     pub socket: Option<PathBuf>,
     pub discod: Option<PathBuf>,
@@ -38,7 +38,7 @@ pub struct ComposeFlags {
     pub files: Vec<String>,
     pub env_files: Vec<String>,
     pub name: Option<String>,
-    pub adjustments: Adjustments,
+    pub adjustments: CommandOverrides,
     /// Whether "all services" are only those of `files`.
     pub spares_orphans: bool,
 }
@@ -57,7 +57,7 @@ impl ComposeFlags {
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Invocation {
-    pub global: Global,
+    pub global: GlobalFlags,
     pub command: Command,
 }
 
@@ -160,8 +160,8 @@ fn take_rest(words: &mut ParsedArguments, parser: &mut lexopt::Parser) -> Result
     Ok(())
 }
 
-fn global(words: &ParsedArguments, before: &ParsedArguments) -> Global {
-    Global {
+fn global(words: &ParsedArguments, before: &ParsedArguments) -> GlobalFlags {
+    GlobalFlags {
         dir: words.value("dir").or(before.value("project-directory")).map(PathBuf::from),
         socket: words.value("socket").map(PathBuf::from),
         discod: words.value("discod").map(PathBuf::from),
@@ -174,7 +174,10 @@ fn global(words: &ParsedArguments, before: &ParsedArguments) -> Global {
             files: before.values("file").to_vec(),
             env_files: before.values("env-file").to_vec(),
             name: before.value("project-name").map(str::to_owned),
-            adjustments: Adjustments { profiles: [before, words].map(|words| words.values("profile")).concat(), ..Adjustments::default() },
+            adjustments: CommandOverrides {
+                profiles: [before, words].map(|words| words.values("profile")).concat(),
+                ..CommandOverrides::default()
+            },
         },
     }
 }

@@ -29,7 +29,7 @@ fn each_line_means_its_command() {
 #[test]
 fn global_flags_stand_before_or_after_the_command() {
     for line in ["--dir d --json status", "status --json --dir d", "status --dir=d --json"] {
-        assert_eq!(read(line).unwrap().global, Global { dir: Some("d".into()), json: true, ..Global::default() }, "{line}");
+        assert_eq!(read(line).unwrap().global, GlobalFlags { dir: Some("d".into()), json: true, ..GlobalFlags::default() }, "{line}");
     }
 }
 

@@ -8,7 +8,7 @@ use crate::{
     folder::context::{ClusterFile, Context, Identity, JOURNAL},
     terminal::message::Failure,
 };
-use disco_model::{base::ids::NodeId, projects::deploy::Briefing};
+use disco_model::{base::ids::NodeId, projects::deploy::DeployOrder};
 use disco_pki::pem;
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +36,7 @@ impl Access {
         Access { cluster, addresses, managers, seeds: Vec::new(), ca: ca_pem, certificate: certificate_pem, key: key_pem }
     }
 
-    pub fn of_briefing(Briefing { cluster: (id, name), managers, authorities, certificate, key, .. }: &Briefing) -> Access {
+    pub fn of_briefing(DeployOrder { cluster: (id, name), managers, authorities, certificate, key, .. }: &DeployOrder) -> Access {
         let (managers, addresses) = managers.iter().map(|(id, address)| (id.to_string(), address.clone())).unzip();
         Access {
             cluster: ClusterFile { id: id.to_string(), name: name.clone(), provider: String::new() },
@@ -122,13 +122,13 @@ impl Access {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalFlags;
     use disco_model::base::ids::ClusterId;
     use disco_pki::{Authority, new_key, public_key};
 
     fn context() -> (tempfile::TempDir, Context) {
         let dir = tempfile::tempdir().unwrap();
-        let context = Context::new(&Global { dir: Some(dir.path().to_owned()), ..Global::default() }).unwrap();
+        let context = Context::new(&GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() }).unwrap();
         (dir, context)
     }
 

@@ -3,7 +3,7 @@
 use super::client::{Client, mismatched};
 use crate::{
     folder::tar,
-    terminal::{message::Failure, meter::Meter, out::Out, text::size},
+    terminal::{message::Failure, meter::ProgressBar, out::Out, text::size},
 };
 use async_channel::Sender;
 use disco_model::{services::image::owner, volumes::local_files::is_image_name};
@@ -132,7 +132,7 @@ impl Archive {
         let (pieces, sent) = async_channel::bounded(AHEAD);
         let first = v1::ImagePiece { name: name.to_owned(), joins: self.joins.clone(), ..Default::default() };
         let mut replies = client.push_image(&first, sent).await.map_err(|error| error.failure(what.as_str()))?;
-        let (meter, done, total) = (Meter::default().unless(out.json), Arc::new(AtomicU64::new(0)), self.bytes);
+        let (meter, done, total) = (ProgressBar::default().unless(out.json), Arc::new(AtomicU64::new(0)), self.bytes);
         let (failed, failure) = async_channel::bounded(1);
         let mut is_sent = false;
         let mut archive = Some((self, pieces, failed));

@@ -1,6 +1,6 @@
 //! What a build on a node gets from this machine, in the form that `scripts/builder/disco-build` describes.
 
-use super::builder::{Builder, Recipe};
+use super::builder::{BuildRecipe, Builder};
 use crate::{
     folder::{
         files::read_whole,
@@ -10,7 +10,7 @@ use crate::{
     terminal::message::Failure,
 };
 use disco_model::projects::builds::{CACHE, given_file, secret_path};
-use disco_script::{Build, BuildValue};
+use disco_script::{BuildSpec, BuildValue};
 use flate2::{Compression, write::GzEncoder};
 use std::{
     io::{self, Write},
@@ -31,7 +31,7 @@ pub struct BuildInput {
 impl BuildInput {
     /// # Errors
     /// A file or a variable is missing.
-    pub fn of(recipe: &Recipe, architecture: &str) -> Result<BuildInput, Failure> {
+    pub fn of(recipe: &BuildRecipe, architecture: &str) -> Result<BuildInput, Failure> {
         let read = |path: &Path| {
             read_whole(path, GIVEN_BYTES_MAX).map_err(|error| recipe.cannot().because(format!("{}: {error}", path.display())))
         };
@@ -42,10 +42,10 @@ impl BuildInput {
             format!("{GIVEN}/{name}")
         };
         // The same build, with the paths that the node has.
-        let mut build = Build { network: None, ..recipe.build.clone() };
+        let mut build = BuildSpec { network: None, ..recipe.build.clone() };
         let text = build.inline.take().map(|text| Ok(text.into_bytes())).or_else(|| recipe.dockerfile().map(|path| read(&path)));
         build.dockerfile = text.transpose()?.map(|text| give("Dockerfile", text)).or(build.dockerfile);
-        let folders = [&mut build.context].into_iter().chain(build.contexts.values_mut()).filter(|place| !Build::is_address(place));
+        let folders = [&mut build.context].into_iter().chain(build.contexts.values_mut()).filter(|place| !BuildSpec::is_address(place));
         folders.enumerate().for_each(|(number, place)| *place = format!("{CACHE}/work/{number}"));
         for value in build.secrets.values_mut() {
             *value = BuildValue::File(match &*value {
@@ -62,7 +62,7 @@ impl BuildInput {
             let keys = files.split(',').map(|path| Ok(give("key", read(&recipe.folder.join(path))?)));
             *agent = format!("{name}={}", keys.collect::<Result<Vec<_>, Failure>>()?.join(","));
         }
-        let command = Recipe { build, ..recipe.clone() }.command(Builder::BUILDAH, architecture, &Path::new(GIVEN).join("id"))?;
+        let command = BuildRecipe { build, ..recipe.clone() }.command(Builder::BUILDAH, architecture, &Path::new(GIVEN).join("id"))?;
         // The folder has nothing left to ignore, and Buildah might choose another list.
         let ignore = recipe.context().map(|_| format!("--ignorefile={}", give("ignore", Vec::new())));
         let variables = command.get_envs().map(|(name, value)| format!("{}={}", name.display(), value.unwrap_or_default().display()));

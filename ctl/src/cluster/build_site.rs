@@ -1,7 +1,7 @@
 //! Chooses who builds an image: this machine, or nodes.
 
 use super::{
-    builder::{Builder, Recipe},
+    builder::{BuildRecipe, Builder},
     builder_image,
 };
 use crate::terminal::message::{ErrorCode, Failure};
@@ -11,27 +11,27 @@ use disco_model::projects::{
 };
 use std::env::{self, consts::ARCH};
 
-pub enum Site<'a> {
+pub enum BuildSite<'a> {
     Here(Builder),
     Nodes(&'a PlannedBuilds),
 }
 
 /// # Errors
 /// Neither can build, or not the one that was asked for.
-pub async fn choose<'a>(recipe: &Recipe<'_>, planned: Option<&'a PlannedBuilds>) -> Result<Site<'a>, Failure> {
+pub async fn choose<'a>(recipe: &BuildRecipe<'_>, planned: Option<&'a PlannedBuilds>) -> Result<BuildSite<'a>, Failure> {
     let on_node = match env::var("DISCO_BUILD_ON").unwrap_or_default().as_str() {
         "" => recipe.build.on_node.or(recipe.build.has_cluster_secrets().then_some(true)),
         "cluster" => Some(true),
         "here" => Some(false),
         other => return Err(Failure::error(format!("DISCO_BUILD_ON must be `here` or `cluster`, not `{other}`"))),
     };
-    let nodes = nodes(recipe, planned).map(Site::Nodes);
+    let nodes = nodes(recipe, planned).map(BuildSite::Nodes);
     let nodes = nodes.map_err(|failure| failure.inside(format!("{} on a node", recipe.cannot().what())));
     if on_node == Some(true) {
         return nodes;
     }
     let is_native = recipe.architectures.iter().all(|architecture| architecture == ARCH);
-    match Builder::find().await.map(Site::Here) {
+    match Builder::find().await.map(BuildSite::Here) {
         here if on_node == Some(false) => here.map_err(|failure| failure.inside(recipe.cannot().what())),
         Ok(here) if is_native => Ok(here),
         // This machine may have an emulator.
@@ -49,7 +49,7 @@ pub fn has_usual_builder(planned: &PlannedBuilds) -> bool {
     planned.options.as_ref().is_none_or(|options| options.image == BUILDER)
 }
 
-fn nodes<'a>(recipe: &Recipe, planned: Option<&'a PlannedBuilds>) -> Result<&'a PlannedBuilds, Failure> {
+fn nodes<'a>(recipe: &BuildRecipe, planned: Option<&'a PlannedBuilds>) -> Result<&'a PlannedBuilds, Failure> {
     let planned =
         planned.ok_or_else(|| Failure::negative("that needs a finished upgrade").hint("run `disco upgrade`, or install a builder"))?;
     if !planned.may_build {

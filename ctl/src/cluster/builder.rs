@@ -6,7 +6,7 @@ use crate::{
 };
 use disco_os::digest::{Digest, Hasher};
 use disco_pki::random_bytes;
-use disco_script::{Build, BuildValue};
+use disco_script::{BuildSpec, BuildValue};
 use std::{
     collections::BTreeMap,
     env::{self, temp_dir},
@@ -61,10 +61,10 @@ impl Builder {
 
 /// A build, with what it needs from this machine.
 #[derive(Clone)]
-pub struct Recipe<'a> {
+pub struct BuildRecipe<'a> {
     /// The name of the image.
     pub name: &'a str,
-    pub build: Build,
+    pub build: BuildSpec,
     /// The project folder.
     pub folder: &'a Path,
     pub modules: &'a Modules,
@@ -72,7 +72,7 @@ pub struct Recipe<'a> {
     pub architectures: Vec<String>,
 }
 
-impl Recipe<'_> {
+impl BuildRecipe<'_> {
     /// Passes all paths through the guard. Returns what the build gets from outside of the project folder, for the user to see.
     ///
     /// # Errors
@@ -83,7 +83,7 @@ impl Recipe<'_> {
         let (mut gets, mut paths) = (Vec::new(), Vec::new());
         for place in [&build.context].into_iter().chain(build.contexts.values()) {
             match place.strip_prefix("oci-layout://") {
-                None if Build::is_address(place) => gets.push((place.as_str(), place.clone())),
+                None if BuildSpec::is_address(place) => gets.push((place.as_str(), place.clone())),
                 layout => paths.push((place.as_str(), self.folder.join(layout.unwrap_or(place)))),
             }
         }
@@ -128,7 +128,7 @@ impl Recipe<'_> {
     /// # Errors
     /// A file is missing or cannot be read.
     pub fn fingerprint(&self) -> io::Result<Option<String>> {
-        if self.build.no_cache || Build::is_address(&self.build.context) {
+        if self.build.no_cache || BuildSpec::is_address(&self.build.context) {
             return Ok(None);
         }
         // The name of the image stands for the options. As with the builders' caches, a changed secret does not count.
@@ -280,7 +280,7 @@ impl Recipe<'_> {
 
     /// `None`: the context is an address.
     pub fn context(&self) -> Option<PathBuf> {
-        (!Build::is_address(&self.build.context)).then(|| self.folder.join(&self.build.context).components().collect())
+        (!BuildSpec::is_address(&self.build.context)).then(|| self.folder.join(&self.build.context).components().collect())
     }
 
     /// `None`: it is no file on this machine.
@@ -293,7 +293,7 @@ impl Recipe<'_> {
     /// The context, if it is a folder, and then the further contexts that are.
     pub fn sources(&self) -> Vec<Sources> {
         let main = self.context().map(|folder| Sources::new(&folder, self.build.dockerfile.as_deref().unwrap_or("Dockerfile")));
-        let others = self.build.contexts.values().filter(|place| !Build::is_address(place));
+        let others = self.build.contexts.values().filter(|place| !BuildSpec::is_address(place));
         main.into_iter().chain(others.map(|place| Sources::new(&self.folder.join(place), "Dockerfile"))).collect()
     }
 }
@@ -327,7 +327,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn with_recipe<T>(options: &Value, is_written: bool, look: impl FnOnce(&Recipe) -> T) -> T {
+    fn with_recipe<T>(options: &Value, is_written: bool, look: impl FnOnce(&BuildRecipe) -> T) -> T {
         let top = tempfile::tempdir().unwrap();
         for file in ["app/web/Dockerfile", "app/.disco/admin.key", "other/Dockerfile"] {
             let path = top.path().join(file);
@@ -336,8 +336,8 @@ mod tests {
         let mut modules = Modules::default();
         modules.texts.extend(is_written.then(|| ("cluster.js".into(), options.to_string())));
         modules.build_values.insert("private".into(), "hunter2".into());
-        let (name, build) = Build::read(options).unwrap();
-        look(&Recipe { name: &name, build, folder: &top.path().join("app"), modules: &modules, architectures: Vec::new() })
+        let (name, build) = BuildSpec::read(options).unwrap();
+        look(&BuildRecipe { name: &name, build, folder: &top.path().join("app"), modules: &modules, architectures: Vec::new() })
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::{
 };
 use disco_model::projects::{
     builds::{BUILDER, PlannedBuilds},
-    project::Project,
+    project::ProjectName,
 };
 use std::{
     collections::BTreeMap,
@@ -58,7 +58,7 @@ pub async fn provide(
     client: &mut Client,
     context: &Context,
     out: Out,
-    project: &Project,
+    project: &ProjectName,
     planned: &PlannedBuilds,
 ) -> Result<bool, Failure> {
     let mut paths = archives(planned, &[])?;

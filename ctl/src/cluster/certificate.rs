@@ -1,21 +1,21 @@
 //! The certificate that a folder shows to the cluster, and the certificate authorities (CAs) that it trusts.
 
 use crate::{folder::context::Identity, terminal::message::Failure};
-use disco_model::cluster::authority::{Authorities, Certificate};
-use disco_pki::{PkiError, Trust, pem};
+use disco_model::cluster::authority::{CaCertificate, TrustedCas};
+use disco_pki::{PkiError, TlsTrust, pem};
 use std::sync::Arc;
 
 /// Prepares the folder's certificate, its key and the trusted CAs for TLS.
 ///
 /// # Errors
 /// The certificate, the key or a CA is damaged, or they do not match.
-pub fn trust(identity: &Identity) -> Result<Arc<Trust>, Failure> {
-    let trust = Trust::new();
+pub fn trust(identity: &Identity) -> Result<Arc<TlsTrust>, Failure> {
+    let trust = TlsTrust::new();
     let installed = || -> Result<(), PkiError> {
         let certificates = pem::certificates_from_pem(identity.certificate_pem.as_bytes(), "certificate in admin.crt")?;
         let key = pem::key_from_pem(identity.key_pem.as_bytes(), "key in admin.key")?;
         let trusted = trusted(identity)?;
-        let known = Authorities { trusted: trusted.into_iter().map(Certificate).collect(), ..Authorities::default() };
+        let known = TrustedCas { trusted: trusted.into_iter().map(CaCertificate).collect(), ..TrustedCas::default() };
         trust.install_all(&certificates, &key, known)
     };
     installed().map_err(|e| unusable(&e))?;

@@ -53,7 +53,7 @@ pub async fn issue(context: &Context, client: &mut Client, name: &str) -> Result
         }
     };
     let csr = disco_pki::new_csr(&key).map_err(|e| damaged(&e))?;
-    let reply = client.issue_admin(csr, name, &disco_model::cluster::admin::Scope::Admin).await.map_err(|e| e.failure(what))?;
+    let reply = client.issue_admin(csr, name, &disco_model::cluster::admin::AdminScope::Admin).await.map_err(|e| e.failure(what))?;
     let identity = issued(&reply, &key);
     // An unusable certificate must not replace a working one.
     trust(&identity)?;
@@ -139,7 +139,7 @@ fn is_unlisted(own: &disco_pki::Identity) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{args::Global, cluster::client::tests::with_node, folder::context::ClusterFile};
+    use crate::{args::GlobalFlags, cluster::client::tests::with_node, folder::context::ClusterFile};
     use disco_model::base::{
         ids::{ClusterId, NodeId},
         limits::ADMIN_CERTIFICATE_TTL_MS,
@@ -149,7 +149,7 @@ mod tests {
     /// A folder with a certificate of this age.
     fn folder(authority: &Authority, age_ms: u64) -> (tempfile::TempDir, Context) {
         let dir = tempfile::tempdir().unwrap();
-        let context = Context::new(&Global { dir: Some(dir.path().to_owned()), ..Global::default() }).unwrap();
+        let context = Context::new(&GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() }).unwrap();
         context.make_disco().unwrap();
         let cluster = ClusterFile { id: ClusterId(7).to_string(), name: "c".into(), provider: "local".into() };
         context.write_cluster(&cluster).unwrap();

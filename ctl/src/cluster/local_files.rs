@@ -16,9 +16,9 @@ use crate::{
 };
 use disco_model::{
     base::codec,
-    projects::{builds::PlannedBuilds, project::Project},
+    projects::{builds::PlannedBuilds, project::ProjectName},
     services::container::image_name,
-    volumes::local_files::{FileList, Found, volume_name},
+    volumes::local_files::{FileList, LocalPathContent, volume_name},
 };
 use proto::v1;
 use std::{fs, io::ErrorKind, net::SocketAddr, path::Path, sync::Arc};
@@ -58,7 +58,7 @@ impl LocalFiles {
                 // The folder may hold the large or foreign files of a trial on this machine. The service has its own.
                 Err(failure) if written && has_volume && place(&context.folder, &path)?.is_dir() => {
                     out.say(format!("warning: changes in {path} do not reach its volume: {}", failure.in_one_line()));
-                    list.found.insert(path, Found::Folder(None));
+                    list.found.insert(path, LocalPathContent::Folder(None));
                     continue;
                 }
                 // As with Docker.
@@ -73,7 +73,7 @@ impl LocalFiles {
                     if !has_volume {
                         out.say(format!("{path} does not exist, so the volume for it begins empty"));
                     }
-                    Found::Folder(None)
+                    LocalPathContent::Folder(None)
                 }
                 None => return Err(missing(&path, written, modules.mounts.get(&path).map_or(ENTRY, String::as_str))),
                 Some(packed) => {
@@ -88,11 +88,11 @@ impl LocalFiles {
                     }
                     let found = match packed.is_folder {
                         // An empty folder deletes nothing: its files may just be missing from this checkout.
-                        true if written && has_volume && packed.is_empty => Found::Folder(None),
-                        true => Found::Folder(Some(packed.digests)),
-                        false => Found::File(packed.digests),
+                        true if written && has_volume && packed.is_empty => LocalPathContent::Folder(None),
+                        true => LocalPathContent::Folder(Some(packed.digests)),
+                        false => LocalPathContent::File(packed.digests),
                     };
-                    if found != Found::Folder(None) {
+                    if found != LocalPathContent::Folder(None) {
                         list.fingerprints.insert(path.clone(), packed.fingerprint);
                         all.push((path.clone(), Arc::new(packed)));
                     }
@@ -116,7 +116,7 @@ impl LocalFiles {
     ///
     /// # Errors
     /// The cluster refuses a file, or a file has changed since it was packed.
-    pub async fn send(self, client: &mut Client, out: Out, project: &Project) -> Result<(), Failure> {
+    pub async fn send(self, client: &mut Client, out: Out, project: &ProjectName) -> Result<(), Failure> {
         if self.0.is_empty() {
             return Ok(());
         }

@@ -6,8 +6,8 @@
 
 use super::{
     archive::Archive,
-    build_site::{self, Site, has_usual_builder},
-    builder::{Builder, Recipe},
+    build_site::{self, BuildSite, has_usual_builder},
+    builder::{BuildRecipe, Builder},
     builder_image,
     client::Client,
     node_builder,
@@ -21,11 +21,11 @@ use disco_model::{
     projects::{
         builds::{GIVES, PlannedBuilds},
         plan_line::PlannedChange,
-        project::Project,
+        project::ProjectName,
     },
 };
 use disco_os::digest::Digest;
-use disco_script::Build;
+use disco_script::BuildSpec;
 use proto::{v1, wire::to_proto};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -46,7 +46,7 @@ struct Sent {
     source: String,
     /// The digest in the cluster.
     digest: String,
-    /// See [`Recipe::fingerprint`].
+    /// See [`BuildRecipe::fingerprint`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fingerprint: Option<String>,
 }
@@ -60,7 +60,7 @@ pub async fn send_changed(
     client: &mut Client,
     context: &Context,
     out: Out,
-    project: &Project,
+    project: &ProjectName,
     modules: &Modules,
     plan: &v1::PlanReply,
     mut yes: bool,
@@ -76,22 +76,22 @@ pub async fn send_changed(
     if plan.local_images.is_empty() {
         return Ok(is_any_new);
     }
-    let sources = Source::all(context, out, modules, plan)?;
+    let sources = LocalImageSource::all(context, out, modules, plan)?;
     let mut sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
     for (name, source) in plan.local_images.iter().zip(sources) {
         let full = project.image_name(name);
         let known = |id: &str| sent.get(&full).filter(|known| known.source == id && pushed.get(&full) == Some(&known.digest)).cloned();
         let record = match source {
-            Source::Archive(path) => {
+            LocalImageSource::Archive(path) => {
                 let id = archive_id(&path).map_err(|error| unreadable(&path, &error))?;
                 match known(&id) {
                     Some(known) => known,
                     None => Sent { digest: send_file(client, out, &full, &path).await?, source: id, fingerprint: None },
                 }
             }
-            Source::Built(recipe) => match build_site::choose(&recipe, on_nodes.as_ref()).await? {
-                Site::Here(builder) => {
+            LocalImageSource::Built(recipe) => match build_site::choose(&recipe, on_nodes.as_ref()).await? {
+                BuildSite::Here(builder) => {
                     let (mut ids, mut fingerprint) = (Vec::new(), None);
                     for architecture in &recipe.architectures {
                         let (id, now) = recipe.run(builder, architecture, out).await?;
@@ -108,9 +108,9 @@ pub async fn send_changed(
                     }
                     Sent { digest, source: ids.concat(), fingerprint }
                 }
-                Site::Nodes(planned) => {
+                BuildSite::Nodes(planned) => {
                     let fingerprint = recipe.fingerprint().ok().flatten();
-                    let looks_outside = recipe.build.pull || recipe.build.contexts.values().any(|place| Build::is_address(place));
+                    let looks_outside = recipe.build.pull || recipe.build.contexts.values().any(|place| BuildSpec::is_address(place));
                     if !looks_outside && fingerprint.is_some() && known("").is_some_and(|known| known.fingerprint == fingerprint) {
                         continue;
                     }
@@ -148,30 +148,30 @@ pub async fn changed(
     client: &mut Client,
     context: &Context,
     out: Out,
-    project: &Project,
+    project: &ProjectName,
     modules: &Modules,
     plan: &v1::PlanReply,
 ) -> Result<Vec<v1::PlannedChange>, Failure> {
     if plan.local_images.is_empty() {
         return Ok(Vec::new());
     }
-    let sources = Source::all(context, out, modules, plan)?;
+    let sources = LocalImageSource::all(context, out, modules, plan)?;
     let sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
     let (mut changes, mut unknown) = (Vec::new(), Vec::new());
     for (name, source) in plan.local_images.iter().zip(sources) {
         let path = match &source {
-            Source::Archive(path) => Some(path.clone()),
-            Source::Built(recipe) => recipe.context().filter(|folder| !folder.exists()).or_else(|| recipe.dockerfile()),
+            LocalImageSource::Archive(path) => Some(path.clone()),
+            LocalImageSource::Built(recipe) => recipe.context().filter(|folder| !folder.exists()).or_else(|| recipe.dockerfile()),
         };
         // A step between the plan and the apply may still make it.
         if let Some(path) = path.filter(|path| !path.exists()) {
             out.say(format!("warning: `disco apply` needs {}, which does not exist", plain(&path.display().to_string())));
         }
-        if let Source::Built(recipe) = &source {
+        if let LocalImageSource::Built(recipe) = &source {
             match build_site::choose(recipe, node_builds(plan).as_ref()).await {
-                Ok(Site::Here(_)) => {}
-                Ok(Site::Nodes(_)) => out.say(built_on_node(recipe)),
+                Ok(BuildSite::Here(_)) => {}
+                Ok(BuildSite::Nodes(_)) => out.say(built_on_node(recipe)),
                 Err(failure) => out.say(format!("warning: {}", failure.in_one_line())),
             }
         }
@@ -179,8 +179,8 @@ pub async fn changed(
         // The plan has a line for each service that gets an image which the cluster lacks.
         let Some(digest) = pushed.get(&full) else { continue };
         let is_same = sent.get(&full).filter(|sent| sent.digest == *digest).and_then(|sent| match &source {
-            Source::Archive(path) => Some(archive_id(path).ok()? == sent.source),
-            Source::Built(recipe) => Some(*sent.fingerprint.as_ref()? == recipe.fingerprint().ok()??),
+            LocalImageSource::Archive(path) => Some(archive_id(path).ok()? == sent.source),
+            LocalImageSource::Built(recipe) => Some(*sent.fingerprint.as_ref()? == recipe.fingerprint().ok()??),
         });
         match is_same {
             Some(true) => {}
@@ -205,13 +205,13 @@ pub async fn save(
     plan: &v1::PlanReply,
     mut create: impl FnMut(&str) -> Result<File, Failure>,
 ) -> Result<(), Failure> {
-    for (name, source) in plan.local_images.iter().zip(Source::all(context, out, modules, plan)?) {
+    for (name, source) in plan.local_images.iter().zip(LocalImageSource::all(context, out, modules, plan)?) {
         let mut to = create(name)?;
         match source {
-            Source::Archive(path) => {
+            LocalImageSource::Archive(path) => {
                 Archive::file(&path).and_then(|mut from| io::copy(&mut from, &mut to)).map_err(|error| unreadable(&path, &error))?;
             }
-            Source::Built(recipe) => {
+            LocalImageSource::Built(recipe) => {
                 let builder = Builder::find().await?;
                 let (id, _) = recipe.run(builder, &plan.architecture, out).await?;
                 let status = builder.save(&id).stdin(Stdio::null()).stdout(to).status().map_err(|e| recipe.cannot().caused_by(&e))?;
@@ -229,7 +229,7 @@ fn node_builds(plan: &v1::PlanReply) -> Option<PlannedBuilds> {
     codec::decode(&plan.node_builds).ok()
 }
 
-fn built_on_node(recipe: &Recipe) -> String {
+fn built_on_node(recipe: &BuildRecipe) -> String {
     plain(&format!("the image {} is built in the cluster, for {}: {GIVES}", recipe.name, recipe.architectures.join(" and ")))
 }
 
@@ -239,36 +239,37 @@ async fn pushed(client: &mut Client) -> Result<BTreeMap<String, String>, Failure
     Ok(status.images.into_iter().map(|image| (image.name, image.digest)).collect())
 }
 
-enum Source<'a> {
+enum LocalImageSource<'a> {
     /// A file, or a folder with an OCI layout.
     Archive(PathBuf),
-    Built(Box<Recipe<'a>>),
+    Built(Box<BuildRecipe<'a>>),
 }
 
-impl<'a> Source<'a> {
+impl<'a> LocalImageSource<'a> {
     /// The sources of the plan's local images. Says what they take from outside of the project folder.
-    fn all(context: &'a Context, out: Out, modules: &'a Modules, plan: &'a v1::PlanReply) -> Result<Vec<Source<'a>>, Failure> {
+    fn all(context: &'a Context, out: Out, modules: &'a Modules, plan: &'a v1::PlanReply) -> Result<Vec<LocalImageSource<'a>>, Failure> {
         let source = |name: &'a String| {
             let (folder, path) = (context.folder.as_path(), context.folder.join(name.trim_start_matches("./")));
             let build = match plan.builds.get(name) {
                 Some(json) => {
-                    let read = serde_json::from_str(json).map_err(|error| error.to_string()).and_then(|value| Ok(Build::read(&value)?));
+                    let read = serde_json::from_str(json).map_err(|error| error.to_string()).and_then(|value| Ok(BuildSpec::read(&value)?));
                     let unknown = |why| Failure::negative(format!("cannot build the image {name}")).because(why);
                     Some(read.map_err(|why| unknown(why).hint("use a `disco` that is as new as the cluster"))?.1)
                 }
                 // Earlier releases send no options, and `image: "./web"` builds too.
-                None => (path.is_dir() && !path.join("oci-layout").exists()).then(|| Build { context: name.clone(), ..Build::default() }),
+                None => (path.is_dir() && !path.join("oci-layout").exists())
+                    .then(|| BuildSpec { context: name.clone(), ..BuildSpec::default() }),
             };
             let (gets, source) = match build {
                 Some(build) => {
                     let wanted = node_builds(plan).and_then(|mut planned| planned.wanted.remove(name)).filter(|wanted| !wanted.is_empty());
                     let architectures = wanted.map_or_else(|| vec![plan.architecture.clone()], Vec::from_iter);
-                    let recipe = Recipe { name, build, folder, modules, architectures };
-                    (recipe.check()?, Source::Built(recipe.into()))
+                    let recipe = BuildRecipe { name, build, folder, modules, architectures };
+                    (recipe.check()?, LocalImageSource::Built(recipe.into()))
                 }
                 None => match outside(folder, &path) {
                     Err(error) if error.kind() != ErrorKind::NotFound => return Err(unreadable(&path, &error)),
-                    real => (real.iter().flatten().map(|real| real.display().to_string()).collect(), Source::Archive(path)),
+                    real => (real.iter().flatten().map(|real| real.display().to_string()).collect(), LocalImageSource::Archive(path)),
                 },
             };
             if !gets.is_empty() {

@@ -2,7 +2,7 @@
 
 use super::{
     build_input::BuildInput,
-    builder::Recipe,
+    builder::BuildRecipe,
     client::{Client, mismatched},
 };
 use crate::terminal::{
@@ -16,7 +16,7 @@ use disco_model::{
     base::codec,
     projects::{
         builds::{BuildOrder, PlannedBuilds},
-        project::Project,
+        project::ProjectName,
     },
 };
 use futures_lite::{FutureExt as _, future::pending};
@@ -46,8 +46,8 @@ const TELL_EVERY: Duration = Duration::from_secs(5);
 pub async fn build(
     client: &mut Client,
     out: Out,
-    project: &Project,
-    recipe: &Recipe<'_>,
+    project: &ProjectName,
+    recipe: &BuildRecipe<'_>,
     planned: &PlannedBuilds,
 ) -> Result<String, Failure> {
     let mut digest = String::new();
@@ -82,7 +82,7 @@ pub async fn build(
 async fn follow(
     mut replies: Streaming<v1::PushProgress>,
     out: Out,
-    recipe: &Recipe<'_>,
+    recipe: &BuildRecipe<'_>,
     input: Arc<BuildInput>,
     pieces: Sender<Vec<u8>>,
     last_line: &mut Option<String>,

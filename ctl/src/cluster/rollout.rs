@@ -9,13 +9,13 @@ use crate::{
     render::services::tasks_on,
     terminal::{
         message::{Exit, Failure},
-        meter::Meter,
+        meter::ProgressBar,
         text::{counted, plain},
     },
 };
 use disco_model::{
     problem::Problem,
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
         migration::{migrated_by, migration_name},
         service::single_of,
@@ -45,7 +45,7 @@ const TOLD_MAX: usize = 10;
 const KEEPS_TRYING: &str = "the cluster keeps trying; `disco status` shows the progress";
 
 /// Returns the state of a project's script. Nodes of an older release report this state only for the first project.
-pub fn script_of(status: &v1::Status, project: &Project) -> v1::Project {
+pub fn script_of(status: &v1::Status, project: &ProjectName) -> v1::Project {
     let first = || v1::Project {
         version: status.script_version,
         applied: status.script_applied,
@@ -60,7 +60,7 @@ pub fn script_of(status: &v1::Status, project: &Project) -> v1::Project {
 ///
 /// # Errors
 /// The script failed (so nothing was changed), other modules were applied in the meantime, or the leader did not run the script in time.
-pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) -> Result<v1::Status, Failure> {
+pub async fn until_loaded(client: &mut Client, project: &ProjectName, version: u64) -> Result<v1::Status, Failure> {
     let what = "the script was not loaded";
     let started = Instant::now();
     let mut watch = StatusWatch::default();
@@ -101,7 +101,7 @@ pub async fn until_rolled(client: &mut Client, names: &[String], tell: impl FnMu
 /// waits for what the cluster takes back, so that all is as before when the command ends.
 pub async fn until_applied(
     client: &mut Client,
-    version: Option<(&Project, u64)>,
+    version: Option<(&ProjectName, u64)>,
     names: &[String],
     mut tell: impl FnMut(&str),
 ) -> Result<v1::Status, Failure> {
@@ -136,25 +136,25 @@ pub async fn until_applied(
 }
 
 /// Set if the cluster has taken this version back.
-fn failed_version(status: &v1::Status, (project, version): (&Project, u64)) -> Option<v1::FailedVersion> {
+fn failed_version(status: &v1::Status, (project, version): (&ProjectName, u64)) -> Option<v1::FailedVersion> {
     script_of(status, project).failed.filter(|failed| failed.version == version)
 }
 
 async fn follow(
     client: &mut Client,
-    version: Option<(&Project, u64)>,
+    version: Option<(&ProjectName, u64)>,
     names: &[String],
     tell: &mut impl FnMut(&str),
 ) -> Result<v1::Status, Failure> {
     let (mut watch, mut reported) = (StatusWatch::default(), Reported::default());
-    let meter = Meter::default();
+    let meter = ProgressBar::default();
     loop {
         let status = watch.next(client).await.map_err(unanswered)?;
         let seen = match version.and_then(|version| failed_version(status, version)) {
-            Some(v1::FailedVersion { number, service, why, task, .. }) => Seen {
+            Some(v1::FailedVersion { number, service, why, task, .. }) => RolloutProgress {
                 failure: Some(Failure::negative(format!("version {number} has failed at service `{service}`")).because(why)),
                 crashed: Vec::from_iter((!task.is_empty()).then_some((service, task))),
-                ..Seen::default()
+                ..RolloutProgress::default()
             },
             None => reported.compare(status, names, Instant::now()),
         };
@@ -176,7 +176,7 @@ async fn follow(
 }
 
 /// Shows the slowest download, or else how many tasks run.
-fn show_bar(meter: &Meter, status: &v1::Status, names: &[String]) {
+fn show_bar(meter: &ProgressBar, status: &v1::Status, names: &[String]) {
     let services = || status.services.iter().filter(|service| names.contains(&service.name));
     let downloads = services().flat_map(|service| service.tasks.iter().filter_map(|task| Some((task.fetched?, &service.image_name))));
     match downloads.min() {
@@ -269,7 +269,7 @@ struct Awaited {
 }
 
 #[derive(Default)]
-struct Seen {
+struct RolloutProgress {
     lines: Vec<String>,
     settled: bool,
     failure: Option<Failure>,
@@ -280,8 +280,8 @@ struct Seen {
 impl Reported {
     /// Compares a new status with what was reported so far. If a service cannot run, the wait for the other services continues. At the
     /// end, one error names every service that does not run.
-    fn compare(&mut self, status: &v1::Status, names: &[String], now: Instant) -> Seen {
-        let mut seen = Seen::default();
+    fn compare(&mut self, status: &v1::Status, names: &[String], now: Instant) -> RolloutProgress {
+        let mut seen = RolloutProgress::default();
         let mut failed: Vec<(&String, Failure)> = Vec::new();
         let mut late: Vec<(&v1::Service, Progress)> = Vec::new();
         for name in names {
@@ -354,7 +354,7 @@ impl Awaited {
         Awaited { version, line: String::new(), reached: BTreeSet::new(), has_settled: false, reason: (String::new(), now), crashed: None }
     }
 
-    fn tell(&mut self, seen: &mut Seen, line: String) {
+    fn tell(&mut self, seen: &mut RolloutProgress, line: String) {
         if self.line != line {
             self.reached.insert(line.clone());
             self.line.clone_from(&line);
@@ -363,13 +363,13 @@ impl Awaited {
     }
 
     /// Reports each step of the copies before an update once.
-    fn tell_copies(&mut self, seen: &mut Seen, service: &v1::Service) {
+    fn tell_copies(&mut self, seen: &mut RolloutProgress, service: &v1::Service) {
         let lines = service.copy_notes.iter().filter(|_| service.roll == "going").map(|note| plain(&format!("{}: {note}", service.name)));
         seen.lines.extend(lines.filter(|line| self.reached.insert(line.clone())));
     }
 
     /// Says why the service is late.
-    fn explain(&mut self, seen: &mut Seen, service: &v1::Service, now: Instant) {
+    fn explain(&mut self, seen: &mut RolloutProgress, service: &v1::Service, now: Instant) {
         let tasks = || service.tasks.iter().filter(|task| task.wanted);
         self.reached.extend(tasks().filter_map(|task| Some(format!("{} {}", task.node, task.fetched?))));
         // Each restart begins with a look at the image, which is no download.

@@ -2,7 +2,7 @@
 
 use super::client::{CallError, Client};
 use crate::folder::modules::Modules;
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use proto::v1::{self, project_write::Change};
 
 /// `cluster.deploy` sets these for its `disco apply`.
@@ -14,7 +14,7 @@ pub const SUBJECT_VARIABLE: &str = "DISCO_DEPLOY_SUBJECT";
 ///
 /// # Errors
 /// The cluster refuses the version.
-pub async fn send(client: &mut Client, project: &Project, modules: &Modules, planned: &v1::PlanReply) -> Result<u64, CallError> {
+pub async fn send(client: &mut Client, project: &ProjectName, modules: &Modules, planned: &v1::PlanReply) -> Result<u64, CallError> {
     let v1::PlanRequest { files, secrets, .. } = modules.request(project);
     if planned.knows_versions {
         let [commit, commit_author, commit_subject] =

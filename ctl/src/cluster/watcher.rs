@@ -1,6 +1,6 @@
 //! Subscribes to the answer of a query. A node sends the answer again after each change. If the node fails, the watcher asks the next node.
 
-use crate::cluster::client::{CallError, Client, Remedy, mismatched};
+use crate::cluster::client::{CallError, Client, ConnectionHint, mismatched};
 use crate::terminal::out::Out;
 use proto::v1::{self, read_reply, read_request};
 use std::time::{Duration, Instant};
@@ -85,7 +85,7 @@ impl Watcher {
             let since = *self.refused_since.get_or_insert_with(Instant::now);
             if let Some(status) = refusal.filter(|_| since.elapsed() > client.time_limits().answered) {
                 self.refused_since = None;
-                return Err(client.unanswered(vec![(asked, status.message().to_owned())], Remedy::of(&status)));
+                return Err(client.unanswered(vec![(asked, status.message().to_owned())], ConnectionHint::of(&status)));
             }
             async_io::Timer::after(AGAIN).await;
         }

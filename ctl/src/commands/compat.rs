@@ -26,12 +26,12 @@ pub async fn notice_upgrade(context: &Context, client: &mut Client) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{args::Global, cluster::client::tests::with_node};
+    use crate::{args::GlobalFlags, cluster::client::tests::with_node};
 
     #[test]
     fn a_folder_notices_a_finished_upgrade_and_never_forgets_it() {
         let dir = tempfile::tempdir().unwrap();
-        let context = Context::new(&Global { dir: Some(dir.path().to_owned()), ..Global::default() }).unwrap();
+        let context = Context::new(&GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() }).unwrap();
         context.make_disco().unwrap();
         // The node does not understand the query; keeps no list yet; keeps a list; and then claims that it keeps none.
         for (unlisted_until_ms, is_upgraded) in [(None, false), (Some(u64::MAX), false), (Some(0), true), (Some(u64::MAX), true)] {

@@ -6,7 +6,7 @@ use crate::{
     cluster::client::TimeLimits,
     terminal::message::{Exit, Failure},
 };
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use proto::v1;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub async fn run(mut session: ClusterSession, kind: &str) -> Result<Exit, Failur
 }
 
 /// Returns the names of all objects of one kind. `kind` is a result of `completions::kind_of`.
-fn names(status: &v1::Status, project: &Project, kind: &str) -> Vec<String> {
+fn names(status: &v1::Status, project: &ProjectName, kind: &str) -> Vec<String> {
     let short = |name: &String| project.short_name(name).into_owned();
     let services = || status.services.iter().filter(|service| project.owns(&service.name));
     match kind {
@@ -54,9 +54,12 @@ mod tests {
             ..samples::status()
         };
         for kind in KINDS {
-            assert!(!names(&status, &Project::FIRST, kind).is_empty(), "{kind}");
+            assert!(!names(&status, &ProjectName::FIRST, kind).is_empty(), "{kind}");
         }
-        assert_eq!((names(&status, &Project::FIRST, "services"), names(&status, &Project::FIRST, "tasks").len()), (vec!["web".into()], 1));
-        assert_eq!(names(&status, &Project::parse("blog").expect("a name"), "services"), ["db"]);
+        assert_eq!(
+            (names(&status, &ProjectName::FIRST, "services"), names(&status, &ProjectName::FIRST, "tasks").len()),
+            (vec!["web".into()], 1)
+        );
+        assert_eq!(names(&status, &ProjectName::parse("blog").expect("a name"), "services"), ["db"]);
     }
 }

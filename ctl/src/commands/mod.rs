@@ -13,7 +13,7 @@ pub mod volumes;
 use crate::{
     args::{Command, Invocation, completions, help},
     folder::context::Context,
-    project::take_over::Consent,
+    project::take_over::ConsentFlags,
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -48,9 +48,9 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Init { provider, .. } => projects::init::run(&global, out, &provider),
         Command::Add { files, eject } => projects::add::run(&global, out, &files, eject),
         Command::Bootstrap { yes, .. } if Context::new(&global)?.node.is_some() => {
-            projects::everyday::up::run(&global, out, spawner, crate::args::table::Up { detach: true, yes, ..Default::default() }).await
+            projects::everyday::up::run(&global, out, spawner, crate::args::table::UpArgs { detach: true, yes, ..Default::default() }).await
         }
-        Command::Bootstrap { yes, take_over } => cluster::bootstrap::run(&global, out, spawner, Consent { yes, take_over }).await,
+        Command::Bootstrap { yes, take_over } => cluster::bootstrap::run(&global, out, spawner, ConsentFlags { yes, take_over }).await,
         Command::Backup(file) => cluster::backup_file::run(session()?, &file).await,
         Command::Restore { file, yes } => cluster::restore::run(&global, out, spawner, &file, yes).await,
         Command::Destroy { yes } => match &projects::destroy_projects::of(&Context::new(&global)?)[..] {

@@ -1,15 +1,15 @@
 //! A command's connection to the cluster, and the reply handling that all commands share.
 
 use crate::{
-    args::Global,
-    cluster::client::{CallError, Client, Roster},
+    args::GlobalFlags,
+    cluster::client::{CallError, Client, ManagerList},
     folder::{context::Context, modules, modules::Modules},
     terminal::{
         message::{Exit, Failure},
         out::Out,
     },
 };
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use proto::{Spawner, v1};
 
 pub struct ClusterSession {
@@ -21,7 +21,7 @@ pub struct ClusterSession {
 impl ClusterSession {
     /// # Errors
     /// The folder does not exist, or has no cluster.
-    pub fn open(global: &Global, out: Out, spawner: &Spawner) -> Result<ClusterSession, Failure> {
+    pub fn open(global: &GlobalFlags, out: Out, spawner: &Spawner) -> Result<ClusterSession, Failure> {
         let context = Context::new(global)?;
         let client = Client::open(&context, spawner)?;
         Ok(ClusterSession { out, context, client })
@@ -31,7 +31,7 @@ impl ClusterSession {
     ///
     /// # Errors
     /// The project's name is invalid, or cluster.js cannot be read.
-    pub fn project(&self) -> Result<Project, Failure> {
+    pub fn project(&self) -> Result<ProjectName, Failure> {
         modules::project(&self.context)
     }
 
@@ -96,7 +96,7 @@ impl ClusterSession {
         if self.context.socket.is_some() {
             return;
         }
-        let managers = Roster::of(status).ids;
+        let managers = ManagerList::of(status).ids;
         if managers.is_empty() {
             return;
         }

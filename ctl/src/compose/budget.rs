@@ -12,11 +12,11 @@ pub const ENTRIES_MAX: usize = 4_096;
 pub const VALUE_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
-pub struct Budget {
+pub struct SizeBudget {
     spent: Cell<usize>,
 }
 
-impl Budget {
+impl SizeBudget {
     /// # Errors
     /// The budget is used up. The caller adds the place.
     pub fn spend(&self, bytes: usize) -> Result<(), String> {

@@ -2,7 +2,7 @@
 
 use super::{
     scalar,
-    yaml::{Form, Map, Node, Value},
+    yaml::{Map, Node, TextStyle, Value},
 };
 use serde_json::{Value as Json, json};
 use std::fmt::Write as _;
@@ -28,7 +28,7 @@ fn json_of(node: &Node, is_text: bool) -> Json {
         }
         // The document can be read again.
         Value::Text(text) => scalar::typed(&text.text)
-            .filter(|_| !is_text && text.form != Form::Quoted)
+            .filter(|_| !is_text && text.form != TextStyle::Quoted)
             .unwrap_or_else(|| json!(text.text.replace('$', "$$"))),
     }
 }

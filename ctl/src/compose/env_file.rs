@@ -4,7 +4,7 @@
 //! known or that an earlier line or file sets.
 
 use super::{
-    budget::{Budget, ENTRIES_MAX, VALUE_BYTES},
+    budget::{ENTRIES_MAX, SizeBudget, VALUE_BYTES},
     variables::expand,
 };
 use std::{cell::RefCell, collections::BTreeMap};
@@ -14,7 +14,7 @@ use std::{cell::RefCell, collections::BTreeMap};
 /// # Errors
 /// As [`EnvFiles::read`], or a value would lose a part.
 pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let (budget, named) = (Budget::default(), RefCell::new(Vec::new()));
+    let (budget, named) = (SizeBudget::default(), RefCell::new(Vec::new()));
     let note = |name: &str| {
         named.borrow_mut().push(name.to_owned());
         None
@@ -32,13 +32,13 @@ pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
 pub struct EnvFiles<'a> {
     /// In `$NAME`, these variables take precedence over those of the files.
     known: &'a dyn Fn(&str) -> Option<String>,
-    budget: &'a Budget,
+    budget: &'a SizeBudget,
     /// What the files have set so far.
     pub values: BTreeMap<String, String>,
 }
 
 impl<'a> EnvFiles<'a> {
-    pub fn new(known: &'a dyn Fn(&str) -> Option<String>, budget: &'a Budget) -> EnvFiles<'a> {
+    pub fn new(known: &'a dyn Fn(&str) -> Option<String>, budget: &'a SizeBudget) -> EnvFiles<'a> {
         EnvFiles { known, budget, values: BTreeMap::new() }
     }
 
@@ -183,10 +183,10 @@ mod tests {
         ];
         let known = |name: &str| (name == "HOME_OF").then(|| "/home".to_owned());
         for (text, expected) in table {
-            let set = EnvFiles::new(&known, &Budget::default()).read(text, false).expect(text);
+            let set = EnvFiles::new(&known, &SizeBudget::default()).read(text, false).expect(text);
             assert_eq!(set.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" "), expected, "{text}");
         }
-        assert_eq!(EnvFiles::new(&known, &Budget::default()).read("A='1' # x\n# y", true), Ok(vec![("A".into(), "'1' # x".into())]));
+        assert_eq!(EnvFiles::new(&known, &SizeBudget::default()).read("A='1' # x\n# y", true), Ok(vec![("A".into(), "'1' # x".into())]));
     }
 
     #[test]
@@ -198,7 +198,7 @@ mod tests {
             ("A=${B", "1: `${B` has no closing `}`"),
             ("A=${B:?set it}", "1: the variable B is required: set it"),
         ] {
-            assert_eq!(EnvFiles::new(&|_| None, &Budget::default()).read(text, false), Err(expected.to_owned()), "{text}");
+            assert_eq!(EnvFiles::new(&|_| None, &SizeBudget::default()).read(text, false), Err(expected.to_owned()), "{text}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads individual values in a Compose file. Each error names the file and line, and says what is allowed there.
 
 use super::scalar;
-use super::yaml::{Form, Node, Place, Text, Value};
+use super::yaml::{FilePosition, Node, Text, TextStyle, Value};
 
 /// The accepted spellings of true and false. YAML 1.1 has more forms than YAML 1.2, and people use all of them.
 const YES: [&str; 5] = ["true", "yes", "y", "on", "1"];
@@ -10,7 +10,7 @@ const NO: [&str; 5] = ["false", "no", "n", "off", "0"];
 /// An entry of a map, or of a list whose items are like `NAME=VALUE`.
 pub struct Pair {
     pub name: String,
-    pub place: Place,
+    pub place: FilePosition,
     /// `None`: there is only a name.
     pub value: Option<Text>,
 }
@@ -28,7 +28,7 @@ impl Node {
     }
 
     /// The items of a list, or a single text.
-    pub fn texts(&self) -> Result<Vec<(&Place, &Text)>, String> {
+    pub fn texts(&self) -> Result<Vec<(&FilePosition, &Text)>, String> {
         match &self.value {
             Value::List(items) => items.iter().map(|item| Ok((&item.place, item.text()?))).collect(),
             Value::Text(text) => Ok(vec![(&self.place, text)]),
@@ -143,7 +143,7 @@ impl Node {
 
 /// The value of a map's entry, as Compose passes it on.
 fn as_printed(text: &Text) -> Text {
-    let typed = (text.form == Form::Plain).then(|| scalar::typed(&text.text)).flatten();
+    let typed = (text.form == TextStyle::Plain).then(|| scalar::typed(&text.text)).flatten();
     typed.map_or_else(|| text.clone(), |value| Text::new(scalar::printed(&value)))
 }
 

@@ -1,6 +1,6 @@
 //! Reads the files of a stack, in the encodings that editors save.
 
-use super::{budget::Budget, notes::Notes};
+use super::{budget::SizeBudget, notes::Warnings};
 use std::{io, path::Path};
 
 /// What it costs to open a file. A stack can open a few thousand.
@@ -15,8 +15,8 @@ pub struct Files<'a> {
     /// The absolute path of the project folder.
     pub project: &'a Path,
     pub read: ReadFile<'a>,
-    pub budget: &'a Budget,
-    pub notes: &'a Notes,
+    pub budget: &'a SizeBudget,
+    pub notes: &'a Warnings,
 }
 
 impl Files<'_> {

@@ -1,11 +1,11 @@
 //! Assembles a stack (the services of one Compose project) from its files: the Compose file, its override file, and the files that
 //! `include` and `extends` refer to.
 
-use super::budget::{Budget, ENTRIES_MAX};
+use super::budget::{ENTRIES_MAX, SizeBudget};
 use super::env_file::EnvFiles;
 use super::files::Files;
 use super::merge;
-use super::notes::Notes;
+use super::notes::Warnings;
 use super::variables::Variables;
 use super::yaml::{Entry, File, Map, Node, Value, parse};
 use std::collections::BTreeMap;
@@ -48,10 +48,10 @@ pub fn plain_path(path: &Path) -> PathBuf {
 }
 
 /// The last `name` in the documents, with its variables replaced.
-pub fn name_in(documents: &[Node], variables: &Variables, budget: &Budget) -> Result<Option<String>, String> {
+pub fn name_in(documents: &[Node], variables: &Variables, budget: &SizeBudget) -> Result<Option<String>, String> {
     let mut names = documents.iter().filter_map(|document| if let Value::Map(top) = &document.value { top.get("name") } else { None });
     let Some(mut name) = names.next_back().filter(|name| !name.is_null()).cloned() else { return Ok(None) };
-    variables.fill(&mut name, budget, &Notes::default())?;
+    variables.fill(&mut name, budget, &Warnings::default())?;
     Ok(Some(name.string()?).filter(|name| !name.is_empty()))
 }
 

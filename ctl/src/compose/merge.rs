@@ -5,7 +5,7 @@
 //! short form is first converted to the long form. If two list entries mount something at the same path in the container, the later entry
 //! replaces the earlier one.
 
-use super::yaml::{Entry, Map, Node, Place, Tag, Value};
+use super::yaml::{Entry, FilePosition, Map, Node, Tag, Value};
 use std::collections::BTreeMap;
 
 /// The top-level sections in which the user chooses the names of the entries.
@@ -20,7 +20,7 @@ pub fn files(base: &mut Map, over: Map) {
         let known = base.0.iter_mut().find(|known| known.name == entry.name);
         match (known.map(|known| &mut known.value.value), entry.value.value) {
             (Some(Value::Map(known)), Value::Map(items)) if is_section => {
-                items.0.into_iter().for_each(|item| field(known, item, Within::Section))
+                items.0.into_iter().for_each(|item| field(known, item, MapKind::Section))
             }
             (Some(_), Value::Null) if is_section => {}
             (Some(Value::List(known)), Value::List(more)) if entry.name == "include" => known.extend(more),
@@ -31,12 +31,12 @@ pub fn files(base: &mut Map, over: Map) {
 
 /// Merges a service into another one.
 pub fn services(base: &mut Map, over: Map) {
-    over.0.into_iter().for_each(|entry| field(base, entry, Within::Fields));
+    over.0.into_iter().for_each(|entry| field(base, entry, MapKind::Fields));
 }
 
 /// Merges an entry of a section, like a service, into the entry of that name in `section`.
 pub fn entry(section: &mut Map, over: Entry) {
-    field(section, over, Within::Section);
+    field(section, over, MapKind::Section);
 }
 
 /// Removes the values with `!reset` that had nothing to remove.
@@ -51,7 +51,7 @@ pub fn drop_resets(map: &mut Map) {
 
 /// What the names in a map are.
 #[derive(Clone, Copy, PartialEq)]
-enum Within {
+enum MapKind {
     /// The user's names for services, volumes and so on.
     Section,
     /// Fields like `ports`. The name selects the merge rule.
@@ -60,7 +60,7 @@ enum Within {
     Pairs,
 }
 
-fn field(base: &mut Map, new: Entry, within: Within) {
+fn field(base: &mut Map, new: Entry, within: MapKind) {
     match new.value.tag {
         Some(Tag::Reset) => {
             base.take(&new.name);
@@ -70,16 +70,16 @@ fn field(base: &mut Map, new: Entry, within: Within) {
         None => {}
     }
     let Some(known) = base.0.iter_mut().find(|known| known.name == new.name) else { return base.0.push(new) };
-    let name = if within == Within::Fields { new.name.as_str() } else { "" };
+    let name = if within == MapKind::Fields { new.name.as_str() } else { "" };
     let is_replaced = ["command", "entrypoint", "test"].contains(&name);
-    if new.value.is_null() && !is_replaced && within != Within::Pairs {
+    if new.value.is_null() && !is_replaced && within != MapKind::Pairs {
         return;
     }
     let before = Node { value: std::mem::replace(&mut known.value.value, Value::Null), ..known.value.clone() };
     let (before, after) = (long_form(name, before), long_form(name, new.value));
     known.value = match (before.value, after.value) {
         (Value::Map(mut fields), Value::Map(more)) => {
-            let within = if PAIRS.contains(&name) { Within::Pairs } else { Within::Fields };
+            let within = if PAIRS.contains(&name) { MapKind::Pairs } else { MapKind::Fields };
             more.0.into_iter().for_each(|entry| field(&mut fields, entry, within));
             Node { value: Value::Map(fields), ..before }
         }
@@ -121,7 +121,7 @@ fn target_of(name: &str, node: &Node) -> Option<String> {
 /// Converts a field to its long form, if Compose defines both a short and a long form for it.
 fn long_form(name: &str, node: Node) -> Node {
     let Node { place, value, tag } = node;
-    let entry = |name: &str, value: Value, place: Place| Entry {
+    let entry = |name: &str, value: Value, place: FilePosition| Entry {
         name: name.to_owned(),
         value: Node { place: place.clone(), value, tag: None },
         place,

@@ -34,16 +34,16 @@ pub use load::{DEFAULTS, PROJECT_NAME, plain_path};
 pub use secrets::secrets_of;
 pub use service::{WatchRule, full_name};
 
-use budget::{Budget, VALUE_BYTES};
+use budget::{SizeBudget, VALUE_BYTES};
 use disco_model::base::limits::{NAME_BYTES_MAX, SERVICES_MAX};
 use files::Files;
 use load::Loader;
 use names::Names;
-use notes::Notes;
-use read_options::Reading;
+use notes::Warnings;
+use read_options::ReadOptions;
 use secrets::Secrets;
 use serde_json::{Map as Options, Value as Json};
-use service::{Service, Shared};
+use service::{Service, StackContext};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -114,7 +114,7 @@ fn private_volumes(top: &Map, stack: &str) -> Vec<String> {
 
 /// Splits a command line as Compose does.
 pub fn words(line: &str) -> Vec<String> {
-    let place = yaml::Place { file: yaml::File { name: String::new(), folder: PathBuf::new() }.into(), line: 1 };
+    let place = yaml::FilePosition { file: yaml::File { name: String::new(), folder: PathBuf::new() }.into(), line: 1 };
     let words = Node { place, value: Value::Text(yaml::Text::new(line)), tag: None }.words();
     words.map_or_else(|_| vec![line.to_owned()], |(words, _)| words.into_iter().map(|word| word.text).collect())
 }
@@ -129,8 +129,14 @@ pub fn is_compose(name: &str) -> bool {
 ///
 /// # Errors
 /// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
-pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap<String, String>, read: ReadFile) -> Result<Stack, String> {
-    let (notes, budget) = (Notes::default(), Budget::default());
+pub fn read(
+    project: &Path,
+    file: &str,
+    reading: &ReadOptions,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+) -> Result<Stack, String> {
+    let (notes, budget) = (Warnings::default(), SizeBudget::default());
     let files = Files { project, read, budget: &budget, notes: &notes };
     let loader = Loader { files: &files };
     let (documents, names, variables) = open(&loader, file, reading, environment)?;
@@ -154,7 +160,7 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let secrets = Secrets::new(&name);
     let traefik = Traefik::of(&started, &left_out, reading, &secrets, &|service| full_name(&name, service));
     let [active, left_out] = [&started, &left_out].map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
-    let shared = Shared {
+    let shared = StackContext {
         project,
         stack: &name,
         top: &top,
@@ -222,11 +228,11 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
 pub fn wanted_name(
     project: &Path,
     file: &str,
-    reading: &Reading,
+    reading: &ReadOptions,
     environment: BTreeMap<String, String>,
     read: ReadFile,
 ) -> Result<Option<String>, String> {
-    let files = Files { project, read, budget: &Budget::default(), notes: &Notes::default() };
+    let files = Files { project, read, budget: &SizeBudget::default(), notes: &Warnings::default() };
     open(&Loader { files: &files }, file, reading, environment).map(|(_, names, _)| names.wanted)
 }
 
@@ -234,7 +240,7 @@ pub fn wanted_name(
 fn open(
     loader: &Loader,
     file: &str,
-    reading: &Reading,
+    reading: &ReadOptions,
     environment: BTreeMap<String, String>,
 ) -> Result<(Vec<Node>, Names, Variables), String> {
     let project = loader.files.project;
@@ -254,7 +260,7 @@ fn open(
     Ok((documents, names, variables))
 }
 
-fn declare<'a>(shared: &'a Shared<'a>, entries: &[&'a Entry]) -> Result<Vec<Service<'a>>, String> {
+fn declare<'a>(shared: &'a StackContext<'a>, entries: &[&'a Entry]) -> Result<Vec<Service<'a>>, String> {
     let full = |service: &str| full_name(shared.stack, service);
     let mut taken = BTreeMap::new();
     for entry in entries {

@@ -3,7 +3,7 @@
 use super::{
     compat,
     load::{Loader, PROJECT_NAME, is_default, name_in},
-    notes::Notes,
+    notes::Warnings,
     read_options::{Naming, stack_name},
     variables::Variables,
     yaml::Node,
@@ -41,7 +41,7 @@ impl Names {
     }
 
     /// Call this after the variables have been replaced.
-    pub fn check(&self, file: &str, naming: &Naming, variables: &Variables, notes: &Notes) -> Result<(), String> {
+    pub fn check(&self, file: &str, naming: &Naming, variables: &Variables, notes: &Warnings) -> Result<(), String> {
         let Names { stack, variable, wanted } = self;
         if stack.is_empty() || stack.len() > NAME_BYTES_MAX {
             return Err(format!("{file}: the stack needs a `name` of 1 to {NAME_BYTES_MAX} letters and digits"));

@@ -3,13 +3,13 @@
 use std::{cell::RefCell, collections::BTreeSet, fmt::Display};
 
 #[derive(Debug, Default)]
-pub struct Notes {
+pub struct Warnings {
     texts: RefCell<Vec<String>>,
     /// Of several warnings with the same subject, only the first is printed.
     subjects: RefCell<BTreeSet<String>>,
 }
 
-impl Notes {
+impl Warnings {
     pub fn warn(&self, place: &dyn Display, why: impl Display) {
         self.texts.borrow_mut().push(format!("{place}: {why}"));
     }

@@ -1,10 +1,10 @@
 //! Fits a stack's services to one command: its profiles and its flags.
 
 use super::{
-    budget::Budget,
+    budget::SizeBudget,
     full_name, merge,
-    notes::Notes,
-    read_options::Adjustments,
+    notes::Warnings,
+    read_options::CommandOverrides,
     variables::Variables,
     yaml::{Entry, File, Map, Node, Value, parse},
 };
@@ -24,9 +24,9 @@ pub fn profiles_of(service: &Entry) -> Result<Vec<String>, String> {
 pub fn split_by_profiles<'a>(
     services: &'a Map,
     stack: &str,
-    Adjustments { profiles, named, .. }: &Adjustments,
+    CommandOverrides { profiles, named, .. }: &CommandOverrides,
     variables: &Variables,
-    notes: &Notes,
+    notes: &Warnings,
 ) -> Result<(Vec<&'a Entry>, Vec<&'a Entry>), String> {
     let mut active = profiles.clone();
     if active.is_empty() {
@@ -51,7 +51,7 @@ pub fn split_by_profiles<'a>(
 }
 
 /// Call it after the variables are replaced: the shell has done that for flags.
-pub fn override_fields(top: &mut Map, stack: &str, adjustments: &Adjustments, budget: &Budget) -> Result<(), String> {
+pub fn override_fields(top: &mut Map, stack: &str, adjustments: &CommandOverrides, budget: &SizeBudget) -> Result<(), String> {
     let Some(Value::Map(services)) = top.0.iter_mut().find(|entry| entry.name == "services").map(|entry| &mut entry.value.value) else {
         return Ok(());
     };
@@ -70,15 +70,15 @@ pub fn override_fields(top: &mut Map, stack: &str, adjustments: &Adjustments, bu
 }
 
 /// Compose skips each field that begins with `x-`, so such a mistake would go unnoticed.
-pub fn warn_of_misplaced_options(top: &Map, notes: &Notes) {
-    fn below(node: &Node, notes: &Notes) {
+pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
+    fn below(node: &Node, notes: &Warnings) {
         match &node.value {
             Value::Map(map) => map.0.iter().for_each(|entry| check(entry, notes)),
             Value::List(items) => items.iter().for_each(|item| below(item, notes)),
             Value::Null | Value::Text(_) => {}
         }
     }
-    fn check(entry: &Entry, notes: &Notes) {
+    fn check(entry: &Entry, notes: &Warnings) {
         let is_like =
             entry.name.starts_with("x-") && disco_model::base::spelling::nearest(&entry.name, [OWN.to_owned()].into_iter()).is_some();
         match &*entry.name {

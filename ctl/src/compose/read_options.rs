@@ -8,7 +8,7 @@ pub const SEPARATOR: char = ':';
 
 /// All paths are relative to the project folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reading {
+pub struct ReadOptions {
     pub name: Naming,
     /// The files to merge into the imported one. `None`: those of `COMPOSE_FILE`, or else the override file.
     pub merge: Option<Vec<String>>,
@@ -18,12 +18,12 @@ pub struct Reading {
     pub traefik: bool,
     /// Whether published ports that name no address are open at 127.0.0.1 alone.
     pub at_localhost: bool,
-    pub adjustments: Adjustments,
+    pub adjustments: CommandOverrides,
 }
 
 /// What one command adds. No attribute has it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Adjustments {
+pub struct CommandOverrides {
     /// Instead of `COMPOSE_PROFILES`, unless it is empty.
     pub profiles: Vec<String>,
     /// The services that the command names. Their profiles are active.
@@ -48,11 +48,11 @@ pub enum Naming {
     Chosen(String),
 }
 
-impl Reading {
+impl ReadOptions {
     /// # Errors
     /// An attribute is unknown, or its value is not allowed.
-    pub fn of_attributes(attributes: &[(String, String)]) -> Result<Reading, String> {
-        let mut reading = Reading::default();
+    pub fn of_attributes(attributes: &[(String, String)]) -> Result<ReadOptions, String> {
+        let mut reading = ReadOptions::default();
         for (key, value) in attributes {
             let paths = || value.split(SEPARATOR).filter(|path| !path.is_empty()).map(str::to_owned).collect();
             match key.as_str() {

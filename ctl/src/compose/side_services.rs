@@ -4,8 +4,8 @@
 //! is what the stack is for, and only reads.
 
 use super::{
-    budget::Budget,
-    notes::Notes,
+    budget::SizeBudget,
+    notes::Warnings,
     yaml::{Entry, Node, Value},
 };
 use disco_model::services::docker::is_socket;
@@ -35,7 +35,7 @@ const WRITERS: [&str; 2] = ["watchtower", "autoheal"];
 ///
 /// # Errors
 /// No service would stay.
-pub fn split<'a>(services: &[&'a Entry], budget: &Budget, notes: &Notes) -> Result<(Vec<&'a Entry>, Vec<&'a Entry>), String> {
+pub fn split<'a>(services: &[&'a Entry], budget: &SizeBudget, notes: &Warnings) -> Result<(Vec<&'a Entry>, Vec<&'a Entry>), String> {
     let (sides, others): (Vec<&Entry>, Vec<&Entry>) = services.iter().partition(|service| replacement(service).is_some());
     let mut left_out = Vec::new();
     for side in sides {

@@ -3,9 +3,9 @@
 //! The forms with a colon treat an empty variable as unset. The forms without the colon, like `${A-default}`, treat it as set. Defaults may
 //! contain variables. A `$` that begins none of these forms is text, as in `$(date)`.
 
-use super::budget::{Budget, VALUE_BYTES};
-use super::notes::Notes;
-use super::yaml::{Form, Map, Node, Place, Text, Value};
+use super::budget::{SizeBudget, VALUE_BYTES};
+use super::notes::Warnings;
+use super::yaml::{FilePosition, Map, Node, Text, TextStyle, Value};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -77,14 +77,14 @@ impl Variables {
     ///
     /// # Errors
     /// A variable is malformed, or it is required and has no value. The message begins with the file and line.
-    pub fn fill(&self, node: &mut Node, budget: &Budget, notes: &Notes) -> Result<(), String> {
+    pub fn fill(&self, node: &mut Node, budget: &SizeBudget, notes: &Warnings) -> Result<(), String> {
         let Node { place, value, .. } = node;
         match value {
             Value::Null => Ok(()),
             Value::List(items) => items.iter_mut().try_for_each(|item| self.fill(item, budget, notes)),
             Value::Map(Map(entries)) => entries.iter_mut().try_for_each(|entry| self.fill(&mut entry.value, budget, notes)),
             Value::Text(text) if text.text.contains('$') => {
-                let form = if text.form == Form::Plain { Form::PlainWithVariables } else { text.form };
+                let form = if text.form == TextStyle::Plain { TextStyle::PlainWithVariables } else { text.form };
                 *text = Text { form, ..self.replaced(&text.text, place, budget, notes)? };
                 Ok(())
             }
@@ -92,7 +92,7 @@ impl Variables {
         }
     }
 
-    fn replaced(&self, text: &str, place: &Place, budget: &Budget, notes: &Notes) -> Result<Text, String> {
+    fn replaced(&self, text: &str, place: &FilePosition, budget: &SizeBudget, notes: &Warnings) -> Result<Text, String> {
         let mut unset = Vec::new();
         let text = expand(text, &|name| self.get(name).map(str::to_owned), budget, &mut unset).map_err(|why| place.error(why))?;
         for name in unset {
@@ -106,7 +106,7 @@ impl Variables {
 ///
 /// # Errors
 /// A variable is malformed, or it is required and has no value.
-pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>, budget: &Budget, unset: &mut Vec<String>) -> Result<Text, String> {
+pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>, budget: &SizeBudget, unset: &mut Vec<String>) -> Result<Text, String> {
     let mut result = Text::default();
     Expansion { value_of, budget, unset }.pieces(text, &mut result, 0)?;
     Ok(result)
@@ -114,7 +114,7 @@ pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>, budget: &Bu
 
 struct Expansion<'a> {
     value_of: &'a dyn Fn(&str) -> Option<String>,
-    budget: &'a Budget,
+    budget: &'a SizeBudget,
     unset: &'a mut Vec<String>,
 }
 

@@ -3,7 +3,7 @@
 //! Each alias is replaced by the value of its anchor. Each merge key (`<<`) is replaced by the entries that it adds.
 
 use super::{
-    budget::{Budget, ENTRIES_MAX, VALUE_BYTES},
+    budget::{ENTRIES_MAX, SizeBudget, VALUE_BYTES},
     indent,
 };
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag as YamlTag};
@@ -27,20 +27,20 @@ pub struct File {
 
 /// The file and line of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct FilePosition {
     pub file: Rc<File>,
     /// Counted from 1.
     pub line: usize,
 }
 
-impl Place {
+impl FilePosition {
     /// The text of an error at this place.
     pub fn error(&self, why: impl fmt::Display) -> String {
         format!("{self}: {why}")
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for FilePosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file.name, self.line)
     }
@@ -48,7 +48,7 @@ impl fmt::Display for Place {
 
 #[derive(Clone, Debug)]
 pub struct Node {
-    pub place: Place,
+    pub place: FilePosition,
     pub value: Value,
     pub tag: Option<Tag>,
 }
@@ -68,12 +68,12 @@ pub struct Text {
     /// The parts of the text that came from variables. These parts are treated as private (secret), because the Compose file itself does
     /// not contain them.
     pub private: Vec<Part>,
-    pub form: Form,
+    pub form: TextStyle,
 }
 
 /// How a text is written. Only without quotes can it be a number or a boolean.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Form {
+pub enum TextStyle {
     #[default]
     Quoted,
     Plain,
@@ -139,7 +139,7 @@ pub enum Tag {
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub name: String,
-    pub place: Place,
+    pub place: FilePosition,
     pub value: Node,
 }
 
@@ -192,7 +192,7 @@ impl Node {
     }
 
     /// Adds the value's place to an error of the budget.
-    pub fn spend(&self, budget: &Budget) -> Result<(), String> {
+    pub fn spend(&self, budget: &SizeBudget) -> Result<(), String> {
         budget.spend(self.weight()).map_err(|why| self.place.error(why))
     }
 
@@ -211,7 +211,7 @@ impl Node {
 ///
 /// # Errors
 /// The text is not valid YAML, or exceeds the limits above. The message begins with the file and line.
-pub fn parse(text: &str, file: &Rc<File>, budget: &Budget) -> Result<Vec<Node>, String> {
+pub fn parse(text: &str, file: &Rc<File>, budget: &SizeBudget) -> Result<Vec<Node>, String> {
     let reader =
         |text| Reader { parser: Parser::new_from_str(text), file: file.clone(), anchors: BTreeMap::new(), budget, is_invalid: false };
     let mut strict = reader(text);
@@ -230,7 +230,7 @@ struct Reader<'a> {
     file: Rc<File>,
     /// The value of each anchor, keyed by the parser's anchor id.
     anchors: BTreeMap<usize, Node>,
-    budget: &'a Budget,
+    budget: &'a SizeBudget,
     /// Whether the parser has refused the text.
     is_invalid: bool,
 }
@@ -253,8 +253,8 @@ impl<'a> Reader<'a> {
         event.map_err(|e: ScanError| self.place(e.marker().line()).error(format!("this is not valid YAML: {}", e.info())))
     }
 
-    fn place(&self, line: usize) -> Place {
-        Place { file: self.file.clone(), line }
+    fn place(&self, line: usize) -> FilePosition {
+        FilePosition { file: self.file.clone(), line }
     }
 
     fn node(&mut self, event: Event<'a>, span: Span, depth: usize) -> Result<Node, String> {
@@ -267,8 +267,8 @@ impl<'a> Reader<'a> {
         spend(VALUE_BYTES)?;
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let form = if style == ScalarStyle::Plain && tag.is_none() { Form::Plain } else { Form::Quoted };
-                let is_null = form == Form::Plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
+                let form = if style == ScalarStyle::Plain && tag.is_none() { TextStyle::Plain } else { TextStyle::Quoted };
+                let is_null = form == TextStyle::Plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
                 (if is_null { Value::Null } else { Value::Text(Text { form, ..Text::new(text) }) }, anchor, tag)
             }
             Event::SequenceStart(anchor, tag) => (Value::List(self.list(depth)?), anchor, tag),
@@ -291,7 +291,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Pays for one more entry of a list or map that has `length` entries.
-    fn grow(&self, length: usize, place: &Place) -> Result<(), String> {
+    fn grow(&self, length: usize, place: &FilePosition) -> Result<(), String> {
         if length == ENTRIES_MAX {
             return Err(place.error(format!("a list or map may have at most {ENTRIES_MAX} entries")));
         }
@@ -355,7 +355,7 @@ fn taken_over(source: Node) -> Result<Vec<Entry>, String> {
     }
 }
 
-fn known_tag(tag: &YamlTag, place: &Place) -> Result<Option<Tag>, String> {
+fn known_tag(tag: &YamlTag, place: &FilePosition) -> Result<Option<Tag>, String> {
     match tag.suffix.as_str() {
         _ if tag.is_yaml_core_schema() => Ok(None),
         "reset" => Ok(Some(Tag::Reset)),

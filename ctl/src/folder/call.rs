@@ -3,20 +3,20 @@
 //! Compose's flags never change cluster.js. They take the place of one of its imports, or else of the whole file.
 
 use super::{
-    context::{CLUSTER, Call, Context, JOURNAL, Replacement},
+    context::{CLUSTER, ComposeInvocation, Context, JOURNAL, Replacement},
     guard::OWN,
     machine::{Machine, Owner},
     modules::{self, ENTRY},
 };
 use crate::{
-    args::{ComposeFlags, Global},
+    args::{ComposeFlags, GlobalFlags},
     compose::{
         DEFAULTS,
-        read_options::{Naming, Reading, SEPARATOR, stack_name},
+        read_options::{Naming, ReadOptions, SEPARATOR, stack_name},
     },
     terminal::{message::Failure, text::plain},
 };
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -28,7 +28,7 @@ const IMPORT: &str = "compose.yaml";
 impl Context {
     /// # Errors
     /// The folder does not exist, or it is a file.
-    pub fn new(global: &Global) -> Result<Context, Failure> {
+    pub fn new(global: &GlobalFlags) -> Result<Context, Failure> {
         let variable = |name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
         let folder = global
             .dir
@@ -47,10 +47,10 @@ impl Context {
             discod: global.discod.clone().or_else(|| variable("DISCO_DISCOD")),
             binaries: global.binaries.clone().or_else(|| variable("DISCO_BINARIES")),
             project: global.project.clone(),
-            call: Call::default(),
+            call: ComposeInvocation::default(),
             node: None,
         };
-        context.call = Call::new(&context, &global.compose, context.has_own_cluster())?;
+        context.call = ComposeInvocation::new(&context, &global.compose, context.has_own_cluster())?;
         if !context.has_own_cluster() {
             context.find_on_machine();
         }
@@ -108,23 +108,25 @@ pub fn no_file(folder: &Path) -> Failure {
         .hint("name the file with -f, or let `disco init` write an example")
 }
 
-impl Call {
+impl ComposeInvocation {
     /// `has_cluster`: the folder has or describes a cluster of its own.
     ///
     /// # Errors
     /// Only with flags: a file is missing or invalid.
-    pub fn new(context: &Context, flags: &ComposeFlags, has_cluster: bool) -> Result<Call, Failure> {
+    pub fn new(context: &Context, flags: &ComposeFlags, has_cluster: bool) -> Result<ComposeInvocation, Failure> {
         let script = fs::read_to_string(context.folder.join(ENTRY)).ok();
-        let plain = Call { flags: flags.clone(), ..Call::default() };
+        let plain = ComposeInvocation { flags: flags.clone(), ..ComposeInvocation::default() };
         match script {
             _ if flags.choose_files() => plain.chosen(context, script.as_deref(), has_cluster),
             _ if has_cluster => Ok(plain),
-            Some(script) => Ok(Call { directory: modules::stacks_of(&script).first().map(|(file, _)| directory(context, file)), ..plain }),
+            Some(script) => {
+                Ok(ComposeInvocation { directory: modules::stacks_of(&script).first().map(|(file, _)| directory(context, file)), ..plain })
+            }
             None => Ok(plain.clone().chosen(context, None, false).unwrap_or(plain)),
         }
     }
 
-    fn chosen(self, context: &Context, script: Option<&str>, has_cluster: bool) -> Result<Call, Failure> {
+    fn chosen(self, context: &Context, script: Option<&str>, has_cluster: bool) -> Result<ComposeInvocation, Failure> {
         let (flags, imports) = (&self.flags, script.map(modules::stacks_of).unwrap_or_default());
         let file = match (flags.files.first(), &imports[..]) {
             (Some(file), _) => inside(context, file)?,
@@ -135,7 +137,7 @@ impl Call {
         let here = directory(context, &file);
         let beside = imports.first().filter(|(other, _)| imports.len() == 1 && directory(context, other) == here);
         let base = imports.iter().find(|(import, _)| *import == file).or(beside);
-        let new = Reading { traefik: true, at_localhost: !has_cluster, ..Reading::default() };
+        let new = ReadOptions { traefik: true, at_localhost: !has_cluster, ..ReadOptions::default() };
         let mut reading = base.map_or(new, |(_, reading)| reading.clone());
         let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
         if let [_, more @ ..] = &flags.files[..] {
@@ -149,7 +151,7 @@ impl Call {
             None => modules::stack_name_in(context, &file, &reading)?,
         };
         let own = modules::project(context).ok().filter(|_| script.is_some());
-        let is_base = |(import, base): &&(String, Reading)| {
+        let is_base = |(import, base): &&(String, ReadOptions)| {
             let is_named = |name: &String| {
                 base.name == Naming::Given(name.clone())
                     || own.as_ref().is_some_and(|own| own.name() == name)
@@ -160,11 +162,15 @@ impl Call {
             name.as_ref().is_none_or(is_named) && (*import == file || matches!(base.name, Naming::Given(_)))
         };
         if let Some((import, _)) = base.filter(is_base) {
-            return Ok(Call { directory: Some(here), replacement: Some(Replacement { import: import.clone(), file, reading }), ..self });
+            return Ok(ComposeInvocation {
+                directory: Some(here),
+                replacement: Some(Replacement { import: import.clone(), file, reading }),
+                ..self
+            });
         }
         let name = name.unwrap_or_else(|| stack_name(&here.file_name().unwrap_or_default().to_string_lossy()));
         let project =
-            Project::parse(&name).filter(|project| !project.is_first() && stack_name(&name) == name && Some(project) != own.as_ref());
+            ProjectName::parse(&name).filter(|project| !project.is_first() && stack_name(&name) == name && Some(project) != own.as_ref());
         let project = project.ok_or_else(|| {
             let failure = Failure::negative(format!("{} cannot be the project `{}`", plain(&file), plain(&name)));
             failure.hint("choose another name with -p: it has small letters, digits, `-` and `_`")
@@ -174,11 +180,11 @@ impl Call {
         }
         reading.name = Naming::Chosen(name);
         let replacement = Some(Replacement { import: IMPORT.into(), file, reading });
-        Ok(Call { directory: Some(here), project: Some(project), replacement, ..self })
+        Ok(ComposeInvocation { directory: Some(here), project: Some(project), replacement, ..self })
     }
 
     /// The text that stands for cluster.js, if any.
-    pub fn script(&self, project: &Project) -> Option<String> {
+    pub fn script(&self, project: &ProjectName) -> Option<String> {
         let export = if project.is_first() { String::new() } else { format!("export const project = \"{project}\";\n") };
         let configure = "export function configure(cluster) {\n  cluster.stack(stack);\n}\n";
         self.project.as_ref().map(|_| format!("import stack from \"./{IMPORT}\";\n{export}{configure}"))

@@ -18,10 +18,10 @@
 
 use crate::{
     args::ComposeFlags,
-    compose::read_options::Reading,
+    compose::read_options::ReadOptions,
     folder::{
         files::{read_whole, replace_file},
-        programs::{Places, own_folder},
+        programs::{SearchPaths, own_folder},
     },
     terminal::message::Failure,
 };
@@ -30,7 +30,7 @@ use disco_model::{
         ids::{ClusterId, NodeId},
         limits,
     },
-    projects::project::Project,
+    projects::project::ProjectName,
 };
 use disco_os::{lock_file, lock_file::LockError};
 use proto::v1;
@@ -63,19 +63,19 @@ pub struct Context {
     pub(super) binaries: Option<PathBuf>,
     /// The value of `--project`.
     pub project: Option<String>,
-    pub call: Call,
+    pub call: ComposeInvocation,
     /// The folder of the machine's node, if that has this folder's project. Its `.disco/` counts then.
     pub node: Option<PathBuf>,
 }
 
 /// What Compose's flags mean in the folder.
 #[derive(Clone, Debug, Default)]
-pub struct Call {
+pub struct ComposeInvocation {
     pub flags: ComposeFlags,
     /// The folder of the first Compose file, if there is one.
     pub directory: Option<PathBuf>,
     /// Set if the call is not about the folder's cluster.js.
-    pub project: Option<Project>,
+    pub project: Option<ProjectName>,
     pub replacement: Option<Replacement>,
 }
 
@@ -84,7 +84,7 @@ pub struct Call {
 pub struct Replacement {
     pub import: String,
     pub file: String,
-    pub reading: Reading,
+    pub reading: ReadOptions,
 }
 
 /// By service.
@@ -131,15 +131,15 @@ impl Context {
     /// The folder that has made the cluster, if that is the machine's.
     pub fn of_cluster(self) -> Context {
         let Some(folder) = self.node.clone() else { return self };
-        Context { folder, node: None, project: None, call: Call::default(), ..self }
+        Context { folder, node: None, project: None, call: ComposeInvocation::default(), ..self }
     }
 
     /// Those of the last `disco build` of each service.
-    pub fn build_arguments(&self, project: &Project) -> Result<BuildArguments, Failure> {
+    pub fn build_arguments(&self, project: &ProjectName) -> Result<BuildArguments, Failure> {
         Ok(self.json(&format!("build-args.{}", project.name()))?.unwrap_or_default())
     }
 
-    pub fn write_build_arguments(&self, project: &Project, all: &BuildArguments) -> Result<(), Failure> {
+    pub fn write_build_arguments(&self, project: &ProjectName, all: &BuildArguments) -> Result<(), Failure> {
         if self.build_arguments(project)? == *all { Ok(()) } else { self.write_secret_json(&format!("build-args.{}", project.name()), all) }
     }
 
@@ -184,9 +184,15 @@ impl Context {
     }
 
     /// Where to look for the `discod` programs to install on other machines.
-    pub fn places(&self) -> Places {
+    pub fn places(&self) -> SearchPaths {
         let beside = own_folder();
-        Places { files: Vec::new(), folder: self.binaries.clone(), discod: self.discod.clone(), beside, project: Some(self.folder.clone()) }
+        SearchPaths {
+            files: Vec::new(),
+            folder: self.binaries.clone(),
+            discod: self.discod.clone(),
+            beside,
+            project: Some(self.folder.clone()),
+        }
     }
 
     /// The path of the private key that client.js names.
@@ -452,10 +458,10 @@ pub fn read_small(path: &Path) -> Result<Option<String>, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalFlags;
 
     fn context(folder: &Path) -> Context {
-        let context = Context::new(&Global { dir: Some(folder.to_owned()), ..Global::default() }).unwrap();
+        let context = Context::new(&GlobalFlags { dir: Some(folder.to_owned()), ..GlobalFlags::default() }).unwrap();
         context.make_disco().unwrap();
         context
     }

@@ -41,12 +41,12 @@ pub struct Record {
     /// Milliseconds since 1970.
     pub at_ms: u64,
     #[serde(flatten)]
-    pub what: What,
+    pub what: JournalEntryKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "record", rename_all = "snake_case")]
-pub enum What {
+pub enum JournalEntryKind {
     /// The first line: the cluster that this folder is for. It never changes.
     Cluster { id: String, name: String, provider: String },
     /// The step is about to start.
@@ -109,7 +109,7 @@ impl Journal {
     ///
     /// # Errors
     /// The file cannot be written. In that case, the old journal is still there.
-    pub fn begin_anew(path: &Path, at_ms: u64, whats: Vec<What>) -> Result<Journal, JournalError> {
+    pub fn begin_anew(path: &Path, at_ms: u64, whats: Vec<JournalEntryKind>) -> Result<Journal, JournalError> {
         let records: Vec<Record> = whats.into_iter().map(|what| Record { at_ms, what }).collect();
         let write = |source| JournalError::Write { path: path.to_owned(), source };
         crate::folder::files::replace_file(path, &lines(&records), 0o600).map_err(write)?;
@@ -123,7 +123,7 @@ impl Journal {
     /// The id, name and provider of this folder's cluster. `None`: they have not been chosen yet.
     pub fn cluster(&self) -> Option<(ClusterId, &str, &str)> {
         self.records.iter().find_map(|r| match &r.what {
-            What::Cluster { id, name, provider } => Some((id.parse().ok()?, name.as_str(), provider.as_str())),
+            JournalEntryKind::Cluster { id, name, provider } => Some((id.parse().ok()?, name.as_str(), provider.as_str())),
             _ => None,
         })
     }
@@ -133,8 +133,8 @@ impl Journal {
         let mut open: Vec<&str> = Vec::new();
         for record in &self.records {
             match &record.what {
-                What::Begin { step } if !open.contains(&step.as_str()) => open.push(step),
-                What::Done { step, .. } | What::Failed { step, .. } => open.retain(|s| s != step),
+                JournalEntryKind::Begin { step } if !open.contains(&step.as_str()) => open.push(step),
+                JournalEntryKind::Done { step, .. } | JournalEntryKind::Failed { step, .. } => open.retain(|s| s != step),
                 _ => {}
             }
         }
@@ -144,24 +144,24 @@ impl Journal {
     /// Whether the step has started and has not succeeded since: it was interrupted, or it failed.
     pub fn is_unfinished(&self, step: &str) -> bool {
         let last = self.records.iter().rev().find(|record| record.what.subject() == step);
-        last.is_some_and(|record| !matches!(record.what, What::Done { .. }))
+        last.is_some_and(|record| !matches!(record.what, JournalEntryKind::Done { .. }))
     }
 
     /// Whether no step has begun yet.
     pub fn is_new(&self) -> bool {
-        self.records.iter().all(|record| matches!(record.what, What::Cluster { .. }))
+        self.records.iter().all(|record| matches!(record.what, JournalEntryKind::Cluster { .. }))
     }
 
     /// Whether the step has succeeded at any time.
     pub fn has_done(&self, wanted: &str) -> bool {
-        self.records.iter().any(|record| matches!(&record.what, What::Done { step, .. } if step == wanted))
+        self.records.iter().any(|record| matches!(&record.what, JournalEntryKind::Done { step, .. } if step == wanted))
     }
 
     /// Writes a record. When this returns, the record is on the disk.
     ///
     /// # Errors
     /// The record could not be written: the step must not start.
-    pub fn write(&mut self, at_ms: u64, what: What) -> Result<(), JournalError> {
+    pub fn write(&mut self, at_ms: u64, what: JournalEntryKind) -> Result<(), JournalError> {
         if self.torn {
             return Err(JournalError::Torn { path: self.path.clone() });
         }
@@ -192,7 +192,7 @@ impl Journal {
             }
         }
         kept.reverse();
-        let first = kept.iter().position(|r| matches!(r.what, What::Cluster { .. }));
+        let first = kept.iter().position(|r| matches!(r.what, JournalEntryKind::Cluster { .. }));
         if let Some(first) = first {
             kept[..=first].rotate_right(1);
         }
@@ -213,11 +213,11 @@ fn lines(records: &[Record]) -> Vec<u8> {
     bytes
 }
 
-impl What {
+impl JournalEntryKind {
     fn subject(&self) -> &str {
         match self {
-            What::Cluster { .. } => "",
-            What::Begin { step } | What::Done { step, .. } | What::Failed { step, .. } => step,
+            JournalEntryKind::Cluster { .. } => "",
+            JournalEntryKind::Begin { step } | JournalEntryKind::Done { step, .. } | JournalEntryKind::Failed { step, .. } => step,
         }
     }
 }
@@ -227,21 +227,21 @@ mod tests {
     use super::*;
     use std::fs;
 
-    fn cluster() -> What {
-        What::Cluster { id: "00000000000000ff".into(), name: "c".into(), provider: "local".into() }
+    fn cluster() -> JournalEntryKind {
+        JournalEntryKind::Cluster { id: "00000000000000ff".into(), name: "c".into(), provider: "local".into() }
     }
     /// The result of the step's last success.
     fn result_of<'a>(journal: &'a Journal, wanted: &str) -> Option<&'a str> {
         journal.records.iter().rev().find_map(|r| match &r.what {
-            What::Done { step, result } if step == wanted => Some(result.as_str()),
+            JournalEntryKind::Done { step, result } if step == wanted => Some(result.as_str()),
             _ => None,
         })
     }
-    fn begin(step: &str) -> What {
-        What::Begin { step: step.into() }
+    fn begin(step: &str) -> JournalEntryKind {
+        JournalEntryKind::Begin { step: step.into() }
     }
-    fn done(step: &str) -> What {
-        What::Done { step: step.into(), result: "r".into() }
+    fn done(step: &str) -> JournalEntryKind {
+        JournalEntryKind::Done { step: step.into(), result: "r".into() }
     }
 
     #[test]

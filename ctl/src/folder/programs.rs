@@ -34,7 +34,7 @@ pub struct Program {
 
 /// Where to look for programs.
 #[derive(Clone, Debug, Default)]
-pub struct Places {
+pub struct SearchPaths {
     /// Programs that the user named. If there are any, only these are considered.
     pub files: Vec<PathBuf>,
     /// `--binaries`. If it is given and `files` is empty, only this folder is considered.
@@ -46,7 +46,7 @@ pub struct Places {
     pub project: Option<PathBuf>,
 }
 
-impl Places {
+impl SearchPaths {
     fn candidates(&self, arch: &str) -> Vec<PathBuf> {
         if !self.files.is_empty() {
             return self.files.clone();
@@ -67,7 +67,7 @@ impl Places {
         read(&self.locate(arch)?)
     }
 
-    /// Like [`Places::find`], but does not read the whole program.
+    /// Like [`SearchPaths::find`], but does not read the whole program.
     pub fn locate(&self, arch: &str) -> Result<PathBuf, Failure> {
         let arch = canonical(arch);
         let candidates = self.candidates(arch);
@@ -142,13 +142,13 @@ mod tests {
         std::fs::write(beside.join("discod"), elf(62)).unwrap();
         std::fs::write(beside.join("discod-aarch64"), elf(62)).unwrap();
         std::fs::write(project.join("discod-aarch64"), elf(183)).unwrap();
-        let places = Places { beside: Some(beside.clone()), project: Some(project.clone()), ..Places::default() };
+        let places = SearchPaths { beside: Some(beside.clone()), project: Some(project.clone()), ..SearchPaths::default() };
         let path = |arch| places.find(arch).map(|program| program.path).map_err(|failure| failure.in_one_line());
         assert_eq!(path("x86_64"), Ok(beside.join("discod")));
         assert_eq!(path("arm64"), Ok(project.join("discod-aarch64")));
         let failure = places.find("riscv64").err().expect("a missing file is an error");
         assert!(failure.in_one_line().contains("bin/discod is for x86_64"), "{}", failure.in_one_line());
-        let alone = Places { folder: Some(dir.path().join("empty")), ..places };
+        let alone = SearchPaths { folder: Some(dir.path().join("empty")), ..places };
         let failure = alone.find("x86_64").err().expect("only the named folder must be searched");
         assert!(failure.in_one_line().contains("empty/discod-x86_64"), "{}", failure.in_one_line());
     }
@@ -157,7 +157,7 @@ mod tests {
     fn a_programs_digest_is_what_sha256sum_prints() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("discod"), elf(62)).unwrap();
-        let places = Places { folder: Some(dir.path().to_owned()), ..Places::default() };
+        let places = SearchPaths { folder: Some(dir.path().to_owned()), ..SearchPaths::default() };
         let found = places.find("x86_64").unwrap_or_else(|failure| panic!("{}", failure.in_one_line()));
         let digest = std::process::Command::new("sha256sum").arg(&found.path).output().unwrap().stdout;
         assert!(digest.starts_with(found.sha256.as_bytes()));

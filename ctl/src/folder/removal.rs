@@ -63,12 +63,12 @@ impl Context {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalFlags;
 
     #[test]
     fn an_interrupted_removal_is_continued_only_if_the_folder_has_no_other_files() {
         let dir = tempfile::tempdir().unwrap();
-        let context = Context::new(&Global { dir: Some(dir.path().to_owned()), ..Global::default() }).unwrap();
+        let context = Context::new(&GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() }).unwrap();
         let lock = context.lock().unwrap();
         for name in [JOURNAL, CLUSTER, "aws.json", "admin.crt"] {
             fs::write(context.file(name), "").unwrap();

@@ -16,7 +16,7 @@ use disco_model::{
         digest::Digest,
         limits::{LAYER_DEPTH_MAX, LOCAL_FILES_BYTES_MAX},
     },
-    services::container::{CONTENT, LocalFiles, Packed},
+    services::container::{CONTENT, LocalFiles, PackedContent},
 };
 use ring::digest::{Context as Hash, SHA256};
 use std::{
@@ -36,7 +36,7 @@ const PIECE: usize = 64 * 1024;
 /// A packed file or folder. The content stays on the disk until it is sent.
 #[derive(Debug)]
 pub struct PackedFiles {
-    pub digests: Packed,
+    pub digests: PackedContent,
     /// See `LocalFiles::fingerprint`.
     pub fingerprint: Digest,
     /// Where the files really are, if a link leads out of the project folder.
@@ -62,11 +62,11 @@ struct Entry {
     owner: (u32, u32),
     /// Seconds since 1970.
     modified: u64,
-    what: What,
+    what: EntryKind,
 }
 
 #[derive(Debug)]
-enum What {
+enum EntryKind {
     File { bytes: u64 },
     Folder,
     Link { target: Vec<u8> },
@@ -116,7 +116,7 @@ impl PackedFiles {
     /// # Errors
     /// As [`PackedFiles::of`].
     pub fn empty(path: &str) -> Result<PackedFiles, Failure> {
-        let folder = Entry { path: path.into(), name: CONTENT.into(), mode: 0o755, owner: (0, 0), modified: 0, what: What::Folder };
+        let folder = Entry { path: path.into(), name: CONTENT.into(), mode: 0o755, owner: (0, 0), modified: 0, what: EntryKind::Folder };
         PackedFiles::pack(path, Found { entries: vec![folder], ..Found::default() }, true, None)
     }
 
@@ -124,7 +124,7 @@ impl PackedFiles {
         let Found { entries, left_out, private, .. } = found;
         let is_empty = entries.len() == 1;
         let documents = Default::default();
-        let nothing = Packed { image: Digest::new([0; 32]), layer: Digest::new([0; 32]) };
+        let nothing = PackedContent { image: Digest::new([0; 32]), layer: Digest::new([0; 32]) };
         let (digests, fingerprint, layer_bytes) = (nothing, nothing.layer, 0);
         let mut packed =
             PackedFiles { digests, fingerprint, outside, is_folder, is_empty, left_out, private, entries, layer_bytes, documents };
@@ -149,7 +149,7 @@ impl PackedFiles {
         let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
         let derived = self.entries.iter_mut().try_for_each(|entry| {
             (entry.owner, entry.modified) = ((0, 0), 0);
-            if let What::File { bytes } = entry.what {
+            if let EntryKind::File { bytes } = entry.what {
                 let mut content = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
                 io::copy(&mut File::open(&entry.path)?.take(bytes), &mut content)?;
                 let [a, b, c, d, ..] = *content.digest().bytes();
@@ -169,7 +169,7 @@ impl PackedFiles {
         let layers = format!(r#"[{{"digest":"{layer}","size":{bytes}}}]"#);
         let manifest = format!(r#"{{"schemaVersion":2,"config":{},"layers":{layers}}}"#, part(&config));
         let index = format!(r#"{{"schemaVersion":2,"manifests":[{}]}}"#, part(&manifest));
-        self.digests = Packed { image: digest_of(&manifest), layer };
+        self.digests = PackedContent { image: digest_of(&manifest), layer };
         self.documents = [config, manifest, index];
     }
 
@@ -203,13 +203,13 @@ impl PackedFiles {
         let me = rustix::process::geteuid().as_raw();
         for Entry { path, name, mode, owner, modified, what } in &self.entries {
             let kind = match what {
-                What::File { bytes } => Kind::File { bytes: *bytes },
-                What::Folder => Kind::Folder,
-                What::Link { target } => Kind::Link { target },
+                EntryKind::File { bytes } => Kind::File { bytes: *bytes },
+                EntryKind::Folder => Kind::Folder,
+                EntryKind::Link { target } => Kind::Link { target },
             };
             let (owner, modified) = if is_exact { (*owner, *modified) } else { (if owner.0 == me { (0, 0) } else { *owner }, 0) };
             Header { name, kind, mode: *mode, owner, modified }.write(to)?;
-            if let What::File { bytes } = what {
+            if let EntryKind::File { bytes } = what {
                 if io::copy(&mut File::open(path)?.take(*bytes), to)? != *bytes {
                     return Err(changed());
                 }
@@ -264,7 +264,7 @@ impl Found {
         if kind.is_dir() {
             let mut inside = fs::read_dir(&path).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)?;
             inside.sort_by_key(fs::DirEntry::file_name);
-            self.entries.push(Entry { path, name: name.clone(), mode, owner, modified, what: What::Folder });
+            self.entries.push(Entry { path, name: name.clone(), mode, owner, modified, what: EntryKind::Folder });
             // Skip `.disco/` at every level: a subfolder may also be a project folder with its own keys.
             inside.retain(|entry| !has_keys(&entry.path()));
             for entry in inside {
@@ -273,13 +273,13 @@ impl Found {
             }
         } else if kind.is_symlink() {
             let target = fs::read_link(&path).map_err(failed)?.into_os_string().into_vec();
-            self.entries.push(Entry { path, name, mode: 0o777, owner, modified, what: What::Link { target } });
+            self.entries.push(Entry { path, name, mode: 0o777, owner, modified, what: EntryKind::Link { target } });
         } else if kind.is_file() {
             self.bytes += about.len();
             if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".env")) {
                 self.private.push(path.clone());
             }
-            self.entries.push(Entry { path, name, mode, owner, modified, what: What::File { bytes: about.len() } });
+            self.entries.push(Entry { path, name, mode, owner, modified, what: EntryKind::File { bytes: about.len() } });
         } else {
             self.left_out.push(path);
         }
@@ -383,7 +383,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         // f15b0fb3 has made this layer of the first text.
         let layer = "sha256:d0df790f47d5ec4ba6c9de1d91ce7c4045d85a84d72b2968579de599105d93f9".parse().unwrap();
-        let mount = LocalFiles { packed: Some(Packed { image: layer, layer }), ..LocalFiles::new("./conf".into()) };
+        let mount = LocalFiles { packed: Some(PackedContent { image: layer, layer }), ..LocalFiles::new("./conf".into()) };
         for (text, is_equal) in [("note\n", true), ("edit\n", false)] {
             write(&folder.path().join("conf/note.txt"), text);
             for (path, mode) in [("conf", 0o755), ("conf/note.txt", 0o644)] {

@@ -3,9 +3,9 @@
 use super::error::SshError;
 use super::host_key::HostKey;
 use super::machine::Machine;
-use super::target::{Keys, Target};
+use super::target::{Keys, SshTarget};
 use super::thread::on_tokio;
-use super::trust::Trust;
+use super::trust::HostKeySource;
 use russh::keys::PrivateKey;
 use russh::server::{self, Auth};
 use std::sync::Arc;
@@ -49,8 +49,8 @@ fn connect(logins: &'static [Login], time_limit: Duration) -> SshError {
         });
         port
     }));
-    let (trust, keys) = (Trust::Given(vec![key.public]), Keys { file: Some(file), ..Keys::default() });
-    let target = Target { host: "127.0.0.1".into(), port, user: "ubuntu".into(), trust, keys, through: None };
+    let (trust, keys) = (HostKeySource::Given(vec![key.public]), Keys { file: Some(file), ..Keys::default() });
+    let target = SshTarget { host: "127.0.0.1".into(), port, user: "ubuntu".into(), trust, keys, through: None };
     smol::block_on(Machine::connect(target, time_limit)).err().expect("the server lets nobody in")
 }
 

@@ -2,8 +2,8 @@
 
 use super::error::SshError;
 use super::session::Session;
-use super::target::{Keys, Target};
-use super::trust::Trust;
+use super::target::{Keys, SshTarget};
+use super::trust::HostKeySource;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -17,11 +17,11 @@ fn refused_by(server: impl FnOnce(TcpStream) + Send + 'static) -> SshError {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let port = listener.local_addr().expect("the socket is bound").port();
     std::thread::spawn(move || server(listener.accept().expect("a client connects").0));
-    let target = Target {
+    let target = SshTarget {
         host: "127.0.0.1".into(),
         port,
         user: "admin".into(),
-        trust: Trust::Given(vec![KEY.into()]),
+        trust: HostKeySource::Given(vec![KEY.into()]),
         keys: Keys { file: Some("/nonexistent".into()), ..Keys::default() },
         through: None,
     };

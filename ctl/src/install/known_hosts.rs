@@ -10,7 +10,7 @@ pub const BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// What a file says about one machine.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct KnownHost {
     pub keys: Vec<PublicKey>,
     pub revoked: Vec<PublicKey>,
     /// The key type of each listed key that `disco` does not support or cannot read.
@@ -18,9 +18,9 @@ pub struct Known {
 }
 
 /// Finds what `text` says about `host` at `port`. Invalid lines are skipped.
-pub fn look_up(text: &str, host: &str, port: u16) -> Known {
+pub fn look_up(text: &str, host: &str, port: u16) -> KnownHost {
     let name = if port == 22 { host.to_lowercase() } else { format!("[{}]:{port}", host.to_lowercase()) };
-    let mut known = Known::default();
+    let mut known = KnownHost::default();
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let mut fields = line.split_ascii_whitespace().peekable();
         let marker = fields.next_if(|field| field.starts_with('@'));

@@ -5,7 +5,7 @@
 //! ECDSA keys, and only if they have no passphrase.
 
 use super::error::SshError;
-use super::target::Target;
+use super::target::SshTarget;
 use super::thread::on_tokio;
 use super::trust::fingerprint;
 use russh::client::{Handle, Handler};
@@ -24,7 +24,7 @@ const AGENT_MAX: Duration = Duration::from_secs(15);
 
 /// # Errors
 /// The machine refuses all keys, or there is no key to try. The error names the keys by their fingerprints.
-pub async fn log_in(handle: &mut Handle<impl Handler>, target: &Target, machine: &str) -> Result<(), SshError> {
+pub async fn log_in(handle: &mut Handle<impl Handler>, target: &SshTarget, machine: &str) -> Result<(), SshError> {
     let keys = &target.keys;
     let files: Vec<&PathBuf> = match &keys.file {
         Some(file) => vec![file],
@@ -79,7 +79,7 @@ fn listed(tried: &[(String, PublicKey)]) -> String {
 }
 
 /// Why a login with a key pair would fail.
-pub enum Unusable {
+pub enum UnusableKey {
     /// The agent does not have the key, and the file cannot be used for this reason.
     CannotSign(String),
     /// The public key is not that of the private key.
@@ -88,7 +88,7 @@ pub enum Unusable {
 
 /// Checks, without a machine, that [`log_in`] can use the file `private` where the key `public` is authorized. `agent`: the SSH agent's
 /// socket. A public key that cannot be parsed is not compared.
-pub async fn check_pair(private: &Path, public: &str, agent: Option<PathBuf>) -> Result<(), Unusable> {
+pub async fn check_pair(private: &Path, public: &str, agent: Option<PathBuf>) -> Result<(), UnusableKey> {
     let named = Vec::from_iter(public_half(private));
     let of_agent = match agent {
         Some(socket) => on_tokio(async move { timeout(AGENT_MAX, agent_keys(&socket, &named, true)).await.unwrap_or_default() }).await,
@@ -96,10 +96,10 @@ pub async fn check_pair(private: &Path, public: &str, agent: Option<PathBuf>) ->
     };
     let own = match of_agent.into_iter().next() {
         Some((key, _)) => key,
-        None => load(private).map_err(Unusable::CannotSign)?.public_key().clone(),
+        None => load(private).map_err(UnusableKey::CannotSign)?.public_key().clone(),
     };
     match PublicKey::from_openssh(public.trim()) {
-        Ok(given) if given.key_data() != own.key_data() => Err(Unusable::OtherPublicKey),
+        Ok(given) if given.key_data() != own.key_data() => Err(UnusableKey::OtherPublicKey),
         _ => Ok(()),
     }
 }
@@ -147,7 +147,7 @@ async fn agent_keys(socket: &Path, named: &[PublicKey], only_named: bool) -> Vec
 }
 
 /// Returns `false` if the machine refuses the key, or the agent does not sign with it.
-async fn with_agent(handle: &mut Handle<impl Handler>, target: &Target, socket: &Path, key: &PublicKey) -> bool {
+async fn with_agent(handle: &mut Handle<impl Handler>, target: &SshTarget, socket: &Path, key: &PublicKey) -> bool {
     let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return false };
     // Servers refuse RSA signatures that use SHA-1 (RFC 8332).
     let hash = matches!(key.algorithm(), Algorithm::Rsa { .. }).then_some(HashAlg::Sha512);

@@ -6,7 +6,7 @@ use super::{
     root::{self, Root},
     session::Session,
     socket_forward::SocketForward,
-    target::Target,
+    target::SshTarget,
 };
 use crate::{
     folder::{context::Context, programs::Program, setup},
@@ -44,7 +44,7 @@ pub struct Machine {
 
 /// What is already installed on the machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct ExistingInstall {
     /// The SHA-256 of the installed program, in hex.
     pub program: Option<String>,
     /// The SHA-256 of a program that was uploaded and is not installed yet.
@@ -71,7 +71,7 @@ pub struct ClusterKeys {
 
 /// What an installation changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Installed {
+pub struct InstallResult {
     /// The path and the size in bytes of the program that was uploaded.
     pub sent: Option<(PathBuf, usize)>,
     pub configured: bool,
@@ -100,13 +100,13 @@ impl Machine {
     ///
     /// # Errors
     /// As [`Session::connect`], or the machine does not run Linux, or there is no way to become root.
-    pub async fn connect(target: Target, time_limit: Duration) -> Result<Machine, SshError> {
+    pub async fn connect(target: SshTarget, time_limit: Duration) -> Result<Machine, SshError> {
         Machine::connect_while(target, time_limit, SshError::may_pass).await
     }
 
     /// Like [`Machine::connect`], for a machine that has never let the user in. Its SSH server may answer before the user has a key there,
     /// so a refused login is repeated too. `turned_away` is called for the first login that fails in such a way.
-    pub async fn connect_to_new(target: Target, time_limit: Duration, turned_away: impl FnOnce(&SshError)) -> Result<Machine, SshError> {
+    pub async fn connect_to_new(target: SshTarget, time_limit: Duration, turned_away: impl FnOnce(&SshError)) -> Result<Machine, SshError> {
         let mut turned_away = Some(turned_away);
         let may_pass = |error: &SshError| {
             if let Some(tell) = turned_away.take_if(|_| error.is_turned_away()) {
@@ -117,7 +117,11 @@ impl Machine {
         Machine::connect_while(target, time_limit, may_pass).await
     }
 
-    async fn connect_while(target: Target, time_limit: Duration, mut may_pass: impl FnMut(&SshError) -> bool) -> Result<Machine, SshError> {
+    async fn connect_while(
+        target: SshTarget,
+        time_limit: Duration,
+        mut may_pass: impl FnMut(&SshError) -> bool,
+    ) -> Result<Machine, SshError> {
         let started = Instant::now();
         loop {
             let pause = match Machine::greet(target.clone()).await {
@@ -134,7 +138,7 @@ impl Machine {
         }
     }
 
-    async fn greet(target: Target) -> Result<Machine, SshError> {
+    async fn greet(target: SshTarget) -> Result<Machine, SshError> {
         let session = Session::connect(target).await?;
         let output =
             session.run("find out the machine's type", &format!("uname -s; uname -m; id -u; {}", root::PROBE), Vec::new(), QUICK).await?;
@@ -158,7 +162,7 @@ impl Machine {
     }
 
     /// Finds out what is already installed on the machine.
-    pub async fn look(&self) -> Result<Found, SshError> {
+    pub async fn look(&self) -> Result<ExistingInstall, SshError> {
         let output = self.as_root("check what is installed", &LOOK.replace("@AS_NODE@", unit::AS_NODE), Vec::new(), QUICK).await?;
         Ok(found(&output))
     }
@@ -167,11 +171,11 @@ impl Machine {
     ///
     /// # Errors
     /// There is no program for the architecture of this machine, or a step fails.
-    pub async fn install(&self, context: &Context, found: &Found, config: Option<String>) -> Result<Installed, Failure> {
+    pub async fn install(&self, context: &Context, found: &ExistingInstall, config: Option<String>) -> Result<InstallResult, Failure> {
         let what = format!("cannot install the node on {}", self.shown());
         let program = context.places().find(&self.arch)?;
         let own_setup = setup::kept(context)?.filter(|_| !found.configured);
-        let mut installed = Installed { sent: None, configured: config.is_some() };
+        let mut installed = InstallResult { sent: None, configured: config.is_some() };
         let steps = async {
             if let Some(script) = own_setup {
                 self.as_root_by_stdin("run `setup`", unit::once(&script), OWN_SETUP_MAX).await?;
@@ -355,8 +359,8 @@ impl Machine {
     }
 }
 
-fn found(text: &str) -> Found {
-    let mut found = Found::default();
+fn found(text: &str) -> ExistingInstall {
+    let mut found = ExistingInstall::default();
     for (key, value) in text.lines().filter_map(|line| line.split_once('=')) {
         let value = value.trim().to_owned();
         match key {
@@ -380,11 +384,11 @@ mod tests {
 
     #[test]
     fn the_answer_of_a_machine_is_parsed() {
-        assert_eq!(found(""), Found::default());
+        assert_eq!(found(""), ExistingInstall::default());
         let parsed = found(
             "program=ab\nconfigured=yes\ncluster=0000000000000007\ncluster_name=my lab\nnode=12\nadvertise=[::1]:5080\nstranger=/home/disco\nnonsense\n",
         );
-        let expected = Found {
+        let expected = ExistingInstall {
             program: Some("ab".into()),
             configured: true,
             cluster: Some("0000000000000007".into()),
@@ -392,7 +396,7 @@ mod tests {
             cluster_name: Some("my lab".into()),
             advertised: Some("[::1]:5080".into()),
             stranger: Some("/home/disco".into()),
-            ..Found::default()
+            ..ExistingInstall::default()
         };
         assert_eq!(parsed, expected);
     }

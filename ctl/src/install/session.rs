@@ -4,9 +4,9 @@ use super::error::SshError;
 use super::login::log_in;
 use super::proxy::Proxy;
 use super::shell;
-use super::target::Target;
+use super::target::SshTarget;
 use super::thread::on_tokio;
-use super::trust::{Expected, fingerprint};
+use super::trust::{ExpectedHostKeys, fingerprint};
 use futures_lite::future::or;
 use russh::client::{self, Handle};
 use russh::keys::PublicKeyOrCertificate;
@@ -41,7 +41,7 @@ pub struct Output {
 
 /// Accepts a server only if it presents an expected key. The fingerprint of a rejected key is saved for the error message.
 struct HostKeyCheck {
-    expected: Expected,
+    expected: ExpectedHostKeys,
     refused: Arc<Mutex<Option<String>>>,
 }
 
@@ -63,7 +63,7 @@ impl client::Handler for HostKeyCheck {
 impl Session {
     /// # Errors
     /// The machine cannot be reached, presents a wrong host key, or refuses the login.
-    pub async fn connect(target: Target) -> Result<Session, SshError> {
+    pub async fn connect(target: SshTarget) -> Result<Session, SshError> {
         on_tokio(connect(target)).await
     }
 
@@ -130,7 +130,7 @@ impl Session {
     }
 }
 
-async fn connect(target: Target) -> Result<Session, SshError> {
+async fn connect(target: SshTarget) -> Result<Session, SshError> {
     let machine = target.shown();
     let expected = target.trust.expected(&machine, &target.host, target.port)?;
     let config = client::Config {

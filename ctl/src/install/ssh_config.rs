@@ -3,8 +3,8 @@
 //! `disco` lets `ssh -G` parse the configuration, so `disco` interprets each line exactly as `ssh` does. If `ssh` is not installed, `disco`
 //! uses the default settings.
 
-use super::target::{Keys, Target};
-use super::trust::Trust;
+use super::target::{Keys, SshTarget};
+use super::trust::HostKeySource;
 use crate::terminal::message::Failure;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -57,10 +57,10 @@ impl HostConfig {
 
     /// `key`: the private key that client.js names. `host_key`: the host key from client.js. If it is `None`, the host key must be in
     /// known_hosts.
-    pub fn target(self, key: Option<PathBuf>, host_key: Option<String>) -> Target {
-        let trust = host_key.map_or_else(|| Trust::of_this_user(self.known_hosts), |line| Trust::Given(vec![line]));
+    pub fn target(self, key: Option<PathBuf>, host_key: Option<String>) -> SshTarget {
+        let trust = host_key.map_or_else(|| HostKeySource::of_this_user(self.known_hosts), |line| HostKeySource::Given(vec![line]));
         let keys = Keys { file: key, agent: self.agent, usual: self.identity_files, only_files: self.only_identity_files };
-        Target { host: self.host, port: self.port, user: self.user, trust, keys, through: self.through }
+        SshTarget { host: self.host, port: self.port, user: self.user, trust, keys, through: self.through }
     }
 }
 
@@ -182,7 +182,7 @@ mod tests {
         assert_eq!((target.shown().as_str(), target.through), ("anna@10.0.0.5 port 2222", None));
         assert_eq!((target.keys.usual, target.keys.only_files), (vec!["/keys/one".into(), "/keys/two".into()], true));
         assert_eq!(target.keys.agent, None);
-        assert!(matches!(target.trust, Trust::KnownHosts(paths) if paths.ends_with(&["/a".into(), "/b".into()])));
+        assert!(matches!(target.trust, HostKeySource::KnownHosts(paths) if paths.ends_with(&["/a".into(), "/b".into()])));
     }
 
     #[test]

@@ -1,16 +1,16 @@
 //! Which machine to connect to over SSH, and with which keys.
 
-use super::trust::Trust;
+use super::trust::HostKeySource;
 use std::path::PathBuf;
 
 /// A machine, and how to log in to it.
 #[derive(Clone, Debug)]
-pub struct Target {
+pub struct SshTarget {
     /// A host name or an IP address.
     pub host: String,
     pub port: u16,
     pub user: String,
-    pub trust: Trust,
+    pub trust: HostKeySource,
     pub keys: Keys,
     /// A command whose standard input and output carry the connection to the machine. `None`: connect directly.
     pub through: Option<Vec<String>>,
@@ -45,7 +45,7 @@ impl Keys {
     }
 }
 
-impl Target {
+impl SshTarget {
     /// `admin@10.0.0.1`, with the port if it is not 22.
     pub fn shown(&self) -> String {
         match self.port {

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 /// Where the expected host keys of a machine come from.
 #[derive(Clone, Debug)]
-pub enum Trust {
+pub enum HostKeySource {
     /// Lines like `ssh-ed25519 AAAA…` or fingerprints like `SHA256:…`. The machine must present one of these keys.
     Given(Vec<String>),
     /// Files like `~/.ssh/known_hosts`. Missing files are skipped.
@@ -20,32 +20,32 @@ pub enum Trust {
 
 /// The host keys that are accepted from a machine, and those that are revoked.
 #[derive(Clone, Debug, Default)]
-pub struct Expected {
+pub struct ExpectedHostKeys {
     keys: Vec<PublicKey>,
     fingerprints: Vec<Fingerprint>,
     revoked: Vec<PublicKey>,
 }
 
-impl Trust {
+impl HostKeySource {
     /// Trusts the user's and the system's known_hosts files, plus the files in `others`, which come from the SSH configuration.
-    pub fn of_this_user(others: Vec<PathBuf>) -> Trust {
+    pub fn of_this_user(others: Vec<PathBuf>) -> HostKeySource {
         let own = std::env::home_dir().map(|home| home.join(".ssh/known_hosts"));
         let mut paths: Vec<PathBuf> = own.into_iter().chain([PathBuf::from("/etc/ssh/ssh_known_hosts")]).collect();
         paths.extend(others);
-        Trust::KnownHosts(paths)
+        HostKeySource::KnownHosts(paths)
     }
 
     /// # Errors
     /// A given key is invalid, a file cannot be read, or the files contain only keys that `disco` cannot check.
-    pub fn expected(&self, machine: &str, host: &str, port: u16) -> Result<Expected, SshError> {
-        let mut expected = Expected::default();
+    pub fn expected(&self, machine: &str, host: &str, port: u16) -> Result<ExpectedHostKeys, SshError> {
+        let mut expected = ExpectedHostKeys::default();
         match self {
-            Trust::Given(lines) => {
+            HostKeySource::Given(lines) => {
                 for line in lines {
                     expected.add(line)?;
                 }
             }
-            Trust::KnownHosts(paths) => {
+            HostKeySource::KnownHosts(paths) => {
                 let mut others = None;
                 for path in paths {
                     let text = match read_whole(path, BYTES_MAX) {
@@ -69,7 +69,7 @@ impl Trust {
     }
 }
 
-impl Expected {
+impl ExpectedHostKeys {
     fn add(&mut self, line: &str) -> Result<(), SshError> {
         let line = line.trim();
         let bad_key = || SshError::BadKey { text: line.chars().take(80).collect() };
@@ -123,8 +123,8 @@ mod tests {
         PublicKey::from_openssh(line).expect("a valid key")
     }
 
-    fn given(line: &str) -> Result<Expected, SshError> {
-        Trust::Given(vec![line.into()]).expected("m", "h", 22)
+    fn given(line: &str) -> Result<ExpectedHostKeys, SshError> {
+        HostKeySource::Given(vec![line.into()]).expected("m", "h", 22)
     }
 
     #[test]
@@ -142,7 +142,7 @@ mod tests {
     fn an_empty_known_hosts_accepts_no_key_and_a_revoked_key_is_never_accepted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("known_hosts");
-        let expected_keys = || Trust::KnownHosts(vec![dir.path().join("nowhere"), path.clone()]).expected("m", "h", 22);
+        let expected_keys = || HostKeySource::KnownHosts(vec![dir.path().join("nowhere"), path.clone()]).expected("m", "h", 22);
         assert!(expected_keys().expect("a missing file is not an error").is_empty());
         std::fs::write(&path, format!("h {KEY}\nh ssh-rsa AAAA\n")).unwrap();
         let expected = expected_keys().expect("the file has a key");
@@ -154,7 +154,8 @@ mod tests {
         assert!(matches!(expected_keys(), Err(SshError::OnlyOtherKinds { .. })));
         let system = dir.path().join("ssh_known_hosts");
         std::fs::write(&system, format!("h {KEY}\n")).unwrap();
-        let both = Trust::KnownHosts(vec![path.clone(), system]).expected("m", "h", 22).expect("the second file has a supported key");
+        let both =
+            HostKeySource::KnownHosts(vec![path.clone(), system]).expected("m", "h", 22).expect("the second file has a supported key");
         assert!(both.accepts(&key(KEY)));
     }
 }

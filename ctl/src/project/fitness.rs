@@ -19,7 +19,7 @@ const CLOCK_OFF_MAX_MS: u64 = 10_000;
 /// The code of the finding that a bootstrap shows for every provider.
 pub const MEMORY_CONTROLLER: &str = "memory_controller";
 
-/// A shell script that prints what [`Facts::parse`] reads. It needs no privileges.
+/// A shell script that prints what [`MachineFacts::parse`] reads. It needs no privileges.
 pub const PROBE: &str = r#"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 echo "kernel=$(uname -r)"
 echo "seconds=$(date +%s)"
@@ -33,7 +33,7 @@ for tool in useradd setpriv sha256sum; do command -v $tool >/dev/null || echo "m
 
 /// What is known about a machine. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct MachineFacts {
     /// Empty: unknown, and then so are the controllers.
     pub kernel: String,
     /// Those of cgroup v2. `None`: the machine does not use it.
@@ -46,15 +46,15 @@ pub struct Facts {
     pub missing: Vec<String>,
 }
 
-impl Facts {
-    pub fn of_this_machine() -> Facts {
+impl MachineFacts {
+    pub fn of_this_machine() -> MachineFacts {
         let memory_free = Some(machine::memory_available()).filter(|bytes| *bytes > 0);
-        Facts { kernel: machine::kernel(), controllers: machine::controllers(), memory_free, ..Facts::default() }
+        MachineFacts { kernel: machine::kernel(), controllers: machine::controllers(), memory_free, ..MachineFacts::default() }
     }
 
     /// Reads the output of [`PROBE`]. `asked_ms`: this machine's time before and after the script ran.
-    pub fn parse(output: &str, asked_ms: &RangeInclusive<u64>) -> Facts {
-        let mut facts = Facts::default();
+    pub fn parse(output: &str, asked_ms: &RangeInclusive<u64>) -> MachineFacts {
+        let mut facts = MachineFacts::default();
         for (key, value) in output.lines().filter_map(|line| line.split_once('=')) {
             let times = |unit: u64| value.parse::<u64>().ok()?.checked_mul(unit);
             match key {
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn each_fault_of_a_machine_has_a_code_and_a_remedy() {
         let fit = "kernel=6.1.0-rpi7\nseconds=1005\ncontrollers=cpuset cpu memory\ndisk_kib=9000000\nmemory_kib=400000\n";
-        let judge = |output: &str| Facts::parse(output, &(1_000_000..=1_020_000)).findings("host pi");
+        let judge = |output: &str| MachineFacts::parse(output, &(1_000_000..=1_020_000)).findings("host pi");
         for harmless in [fit, "", &format!("{fit}kernel=odd\nseconds=x\ndisk_kib=\n"), &format!("{fit}kernel=5.12\nseconds=1029\n")] {
             assert!(judge(harmless).is_empty(), "{harmless}");
         }
@@ -151,8 +151,8 @@ mod tests {
     fn the_script_finds_what_this_process_finds() {
         let before = crate::terminal::out::now_ms();
         let output = std::process::Command::new("sh").args(["-c", PROBE]).output().expect("sh runs");
-        let probed = Facts::parse(&String::from_utf8_lossy(&output.stdout), &(before - 1000..=crate::terminal::out::now_ms()));
-        let own = Facts::of_this_machine();
+        let probed = MachineFacts::parse(&String::from_utf8_lossy(&output.stdout), &(before - 1000..=crate::terminal::out::now_ms()));
+        let own = MachineFacts::of_this_machine();
         assert_eq!(
             (probed.kernel, probed.controllers.as_deref(), probed.ahead_ms),
             (own.kernel, own.controllers.as_deref().map(str::trim), 0)

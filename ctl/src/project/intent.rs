@@ -5,7 +5,7 @@ use serde_json::Value;
 
 /// The steps of client.js, as a rehearsal has recorded them.
 #[derive(Clone, Debug, Default)]
-pub struct Intent {
+pub struct PlannedSteps {
     /// The arguments of `start_instance`; null if client.js does not call it.
     pub wish: Value,
     /// The arguments of `set_key_pair`: the private and the public key.
@@ -17,7 +17,7 @@ pub struct Intent {
 
 /// The result of a provider's checks. It contains no secret.
 #[derive(Clone, Debug, Default)]
-pub struct Examination {
+pub struct PreflightReport {
     /// The account in which the machines would be bought, if the provider has named it.
     pub account: Option<String>,
     pub region: Option<String>,

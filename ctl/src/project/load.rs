@@ -15,7 +15,7 @@ use crate::{
         text::{Paint, plain},
     },
 };
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use proto::v1;
 use std::io::{self, IsTerminal as _};
 
@@ -53,7 +53,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
 ///
 /// # Errors
 /// The script fails, or an image or a file is missing or refused.
-pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<v1::PlanReply, Failure> {
+pub async fn send_local(folder: &mut Folder, project: &ProjectName, modules: &mut Modules) -> Result<v1::PlanReply, Failure> {
     let (context, out) = (folder.context.clone(), folder.out);
     let client = folder.cluster_client()?;
     let cannot = |error: CallError| error.failure("the cluster cannot run cluster.js");
@@ -78,7 +78,13 @@ fn has_modules(status: &v1::Status) -> bool {
 }
 
 /// Returns the log index of the version, unless the user has refused it.
-async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_first: bool, must_ask: bool) -> Result<Option<u64>, Failure> {
+async fn push(
+    folder: &mut Folder,
+    project: &ProjectName,
+    modules: &Modules,
+    is_first: bool,
+    must_ask: bool,
+) -> Result<Option<u64>, Failure> {
     let mut modules = modules.clone();
     let status = folder.cluster_client()?.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;
     modules.check_protections(folder.out, |name| status.services.iter().any(|service| service.name == project.full_name(name)))?;
@@ -115,7 +121,7 @@ async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_firs
 
 /// If `new` is true, the modules were just sent, and a service that does not run is an error. Otherwise `disco` only prints a line about
 /// such a service.
-async fn wait(folder: &mut Folder, project: &Project, modules: &Modules, new: bool) -> Result<(), Failure> {
+async fn wait(folder: &mut Folder, project: &ProjectName, modules: &Modules, new: bool) -> Result<(), Failure> {
     let progress = folder.progress;
     let client = folder.cluster_client()?;
     let status = client.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;

@@ -17,18 +17,18 @@ pub mod steps;
 pub mod take_over;
 
 use crate::{
-    cluster::client::{Client, Roster, TimeLimits, distinct},
+    cluster::client::{Client, ManagerList, TimeLimits, distinct},
     folder::{
         context::{ClusterFile, Context, JOURNAL, Lock},
-        journal::{Journal, What},
+        journal::{Journal, JournalEntryKind},
         programs::Program,
         setup,
     },
     install::socket_forward,
     project::{
-        intent::{Examination, Finding, Intent},
+        intent::{Finding, PlannedSteps, PreflightReport},
         options::Options,
-        take_over::Consent,
+        take_over::ConsentFlags,
     },
     terminal::{
         message::Failure,
@@ -39,7 +39,7 @@ use crate::{
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{
     base::{ids::ClusterId, limits},
-    machines::instance::{InstanceSeen, InstanceState},
+    machines::instance::{InstanceObservation, InstanceState},
 };
 use disco_os::digest::Digest;
 use disco_provider::Provider;
@@ -61,16 +61,16 @@ pub struct Project {
     /// `None` until the folder has a cluster. If a command fails before then, it leaves no files behind.
     pub settled: Option<Settled>,
     /// What the user has agreed to on the command line.
-    pub consent: Consent,
+    pub consent: ConsentFlags,
     /// Set when this folder takes over an existing cluster whose provider lets `scale()` terminate machines. `disco bootstrap`
     /// then skips all steps of client.js, because a newly written client.js may ask for fewer machines than the cluster has.
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
     pub backup: Option<ClusterBackup>,
     /// What takes the place of `backup` once the cluster has it.
-    pub restored: Option<restore::Restored>,
-    /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if [`Site::checks_intent`].
-    pub intent: Intent,
+    pub restored: Option<restore::RestoreSource>,
+    /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if [`ProviderBackend::checks_intent`].
+    pub intent: PlannedSteps,
     sites: Sites,
     /// Opened by the first call of [`Project::client`].
     client: Option<Client>,
@@ -81,7 +81,7 @@ pub struct Project {
 ///
 /// The steps of client.js can be repeated: each one first checks what has already been done.
 #[tonic::async_trait(?Send)]
-pub trait Site: Sync {
+pub trait ProviderBackend: Sync {
     /// Returns the provider's driver from the `agent` library. The nodes use the same driver.
     ///
     /// # Errors
@@ -104,7 +104,7 @@ pub trait Site: Sync {
     }
 
     /// The managers' addresses that this machine can reach.
-    fn addresses(&self, _project: &mut Project, _status: &v1::Status, managers: &Roster) -> Result<Vec<String>, Failure> {
+    fn addresses(&self, _project: &mut Project, _status: &v1::Status, managers: &ManagerList) -> Result<Vec<String>, Failure> {
         Ok(managers.addresses.clone())
     }
 
@@ -180,7 +180,7 @@ pub trait Site: Sync {
         Ok(Vec::new())
     }
 
-    /// What [`Site::change_ports`] would do, as lines of a plan. `ports`: the ports that the services want open, as the cluster reports
+    /// What [`ProviderBackend::change_ports`] would do, as lines of a plan. `ports`: the ports that the services want open, as the cluster reports
     /// them.
     fn port_changes(&self, _context: &Context, _ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
         Ok(Vec::new())
@@ -218,16 +218,16 @@ pub trait Site: Sync {
     }
 
     /// Checks all that can be checked before the first bootstrap, on this machine and in the provider's account. Changes nothing.
-    async fn examine(&self, _context: &Context, _options: &Options, _intent: &Intent) -> Examination {
-        Examination::default()
+    async fn examine(&self, _context: &Context, _options: &Options, _intent: &PlannedSteps) -> PreflightReport {
+        PreflightReport::default()
     }
 
     /// For `disco doctor`: checks the machines that exist before a bootstrap. It may log in to them, but changes nothing.
-    async fn examine_machines(&self, _context: &Context, _spawner: &Spawner, _options: &Options, _intent: &Intent) -> Vec<Finding> {
+    async fn examine_machines(&self, _context: &Context, _spawner: &Spawner, _options: &Options, _intent: &PlannedSteps) -> Vec<Finding> {
         Vec::new()
     }
 
-    /// Whether client.js asks for other machines than the cluster launches. `wish`: see [`Intent::wish`]. Asks no cloud.
+    /// Whether client.js asks for other machines than the cluster launches. `wish`: see [`PlannedSteps::wish`]. Asks no cloud.
     fn wants_other_machines(&self, _context: &Context, _options: &Options, _wish: &Value) -> bool {
         false
     }
@@ -259,9 +259,9 @@ pub trait Site: Sync {
     }
 }
 
-/// A function that returns the [`Site`] for a kind of provider (such as `aws`) from `cluster.json` or client.js. It fails for an unknown
+/// A function that returns the [`ProviderBackend`] for a kind of provider (such as `aws`) from `cluster.json` or client.js. It fails for an unknown
 /// kind. [`Project`] gets this function from its caller, because `provider/` depends on this module and not the other way round.
-pub type Sites = fn(&str) -> Result<&'static dyn Site, Failure>;
+pub type Sites = fn(&str) -> Result<&'static dyn ProviderBackend, Failure>;
 
 /// The folder's cluster. Its id and name are recorded in the journal once, and never change.
 pub struct Settled {
@@ -271,7 +271,7 @@ pub struct Settled {
 }
 
 /// The address at which this machine reaches an instance: the public one, if there is one.
-pub fn reached_at(seen: InstanceSeen) -> String {
+pub fn reached_at(seen: InstanceObservation) -> String {
     if seen.public_address.is_empty() { seen.address } else { seen.public_address }
 }
 
@@ -289,11 +289,11 @@ impl Project {
             spawner: spawner.clone(),
             progress: Progress::new(out),
             settled: None,
-            consent: Consent::default(),
+            consent: ConsentFlags::default(),
             skips_steps: false,
             backup: None,
             restored: None,
-            intent: Intent::default(),
+            intent: PlannedSteps::default(),
             sites,
             client: None,
             lock,
@@ -356,7 +356,7 @@ impl Project {
         let id = ClusterId(crate::cluster::client::random());
         let cluster = ClusterFile { id: id.to_string(), name: name.to_owned(), provider: provider.to_owned() };
         let mut journal = self.open_journal()?;
-        let what = What::Cluster { id: cluster.id.clone(), name: cluster.name.clone(), provider: cluster.provider.clone() };
+        let what = JournalEntryKind::Cluster { id: cluster.id.clone(), name: cluster.name.clone(), provider: cluster.provider.clone() };
         journal.write(now_ms(), what).map_err(|e| Failure::error("cannot write the cluster's id into the journal").caused_by(&e))?;
         self.progress.line(format!("cluster {name} is {id}"));
         self.settle(id, cluster, journal)
@@ -403,7 +403,7 @@ impl Project {
     /// Opens the provider again, after its file in `.disco/` was changed.
     ///
     /// # Errors
-    /// As [`Site::machines`], or there is no cluster yet.
+    /// As [`ProviderBackend::machines`], or there is no cluster yet.
     pub fn open_provider(&mut self) -> Result<(), Failure> {
         let cluster = self.settled()?.cluster.clone();
         let id = cluster.cluster_id().expect("the id was already parsed");
@@ -411,11 +411,11 @@ impl Project {
         Ok(())
     }
 
-    /// The [`Site`] of this cluster's provider.
+    /// The [`ProviderBackend`] of this cluster's provider.
     ///
     /// # Errors
     /// `init()` of client.js has not returned a cluster yet, or the provider is unknown.
-    pub fn kind(&mut self) -> Result<&'static dyn Site, Failure> {
+    pub fn kind(&mut self) -> Result<&'static dyn ProviderBackend, Failure> {
         let sites = self.sites;
         sites(&self.settled()?.cluster.provider)
     }
@@ -431,7 +431,7 @@ impl Project {
     ///
     /// # Errors
     /// The provider does not answer.
-    pub fn seen(&mut self) -> Result<Vec<InstanceSeen>, Failure> {
+    pub fn seen(&mut self) -> Result<Vec<InstanceObservation>, Failure> {
         let seen = self.settled()?.provider.describe().map_err(|e| Failure::error("cannot list the instances").caused_by(&e))?;
         Ok(seen.into_iter().filter(|instance| instance.state != InstanceState::Terminated).collect())
     }
@@ -440,7 +440,7 @@ impl Project {
     ///
     /// # Errors
     /// There is no instance, or the provider does not answer.
-    pub fn first_instance(&mut self) -> Result<InstanceSeen, Failure> {
+    pub fn first_instance(&mut self) -> Result<InstanceObservation, Failure> {
         let first = self.seen()?.into_iter().next();
         first.ok_or_else(|| Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first"))
     }
@@ -450,7 +450,7 @@ impl Project {
     /// # Errors
     /// The journal cannot be written. In that case, the caller must not begin the step.
     pub fn begin(&mut self, step: &str) -> Result<(), Failure> {
-        self.note(What::Begin { step: step.to_owned() })
+        self.note(JournalEntryKind::Begin { step: step.to_owned() })
     }
 
     /// Records in the journal how a step ended, and returns `outcome`. `result`: what to record about a success.
@@ -459,15 +459,15 @@ impl Project {
     /// The step has failed, or the journal cannot be written.
     pub fn end<T>(&mut self, step: &str, outcome: Result<T, Failure>, result: impl Fn(&T) -> String) -> Result<T, Failure> {
         let what = match &outcome {
-            Ok(value) => What::Done { step: step.to_owned(), result: result(value) },
-            Err(failure) => What::Failed { step: step.to_owned(), why: failure.in_one_line() },
+            Ok(value) => JournalEntryKind::Done { step: step.to_owned(), result: result(value) },
+            Err(failure) => JournalEntryKind::Failed { step: step.to_owned(), why: failure.in_one_line() },
         };
         let noted = self.note(what);
         let value = outcome?;
         noted.map(|()| value)
     }
 
-    fn note(&mut self, what: What) -> Result<(), Failure> {
+    fn note(&mut self, what: JournalEntryKind) -> Result<(), Failure> {
         self.settled()?.journal.write(now_ms(), what).map_err(|e| Failure::error("cannot write the step into the journal").caused_by(&e))
     }
 
@@ -537,7 +537,7 @@ impl Project {
     /// # Errors
     /// The provider does not report the addresses, or a file cannot be written.
     pub fn remember(&mut self, status: &v1::Status) -> Result<(), Failure> {
-        let managers = Roster::of(status);
+        let managers = ManagerList::of(status);
         let addresses = self.kind()?.addresses(self, status, &managers)?;
         if let Some(client) = self.client()? {
             client.learn(status);

@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, sync::Arc};
 /// The step's name in the journal. The step begins before the first machine is made, and is done when the cluster has the backup.
 const STEP: &str = "restore";
 
-pub struct Restored {
+pub struct RestoreSource {
     /// The backup's state, as the cluster has got it.
     pub state: State,
     pub images: Option<Arc<StoredImages>>,
@@ -82,7 +82,7 @@ impl Project {
         self.adopt_files(&mut backup, images.as_ref());
         let sent = self.cluster_client()?.restore(&codec::encode(&backup), nodes).await;
         self.end(STEP, sent.map_err(|e| e.failure("the cluster does not accept the backup")), |()| String::new())?;
-        (self.backup, self.restored) = (None, Some(Restored { state: backup.state, images: images.map(Arc::new) }));
+        (self.backup, self.restored) = (None, Some(RestoreSource { state: backup.state, images: images.map(Arc::new) }));
         self.progress.line("the cluster has the services, keys and secrets of the backup");
         Ok(())
     }

@@ -7,7 +7,7 @@
 use crate::{
     folder::{
         context::{ClusterFile, JOURNAL},
-        journal::{Journal, What},
+        journal::{Journal, JournalEntryKind},
     },
     project::Project,
     terminal::{message::Failure, out::now_ms, prompt::ask, text::plain},
@@ -20,7 +20,7 @@ pub const STEP: &str = "take_over";
 
 /// What the user has agreed to on the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Consent {
+pub struct ConsentFlags {
     /// `--yes`
     pub yes: bool,
     /// `--take-over`: the id of a cluster.
@@ -28,7 +28,7 @@ pub struct Consent {
 }
 
 /// A cluster that was found on the machines that client.js describes.
-pub struct Stranger {
+pub struct ForeignCluster {
     pub id: ClusterId,
     /// `None`: the machines do not report the name.
     pub name: Option<String>,
@@ -43,7 +43,7 @@ enum Decision {
     Refused,
 }
 
-fn decide(consent: &Consent, id: ClusterId, has_terminal: bool) -> Decision {
+fn decide(consent: &ConsentFlags, id: ClusterId, has_terminal: bool) -> Decision {
     match &consent.take_over {
         Some(named) if *named != id.to_string() => Decision::Refused,
         Some(_) if consent.yes => Decision::Agreed,
@@ -57,7 +57,7 @@ impl Project {
     ///
     /// # Errors
     /// The user does not agree, or client.js describes a cluster with another name.
-    pub async fn agree_to_take_over(&mut self, stranger: &Stranger) -> Result<ClusterFile, Failure> {
+    pub async fn agree_to_take_over(&mut self, stranger: &ForeignCluster) -> Result<ClusterFile, Failure> {
         let (id, own) = (stranger.id, self.settled()?.cluster.clone());
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
         let shown = format!("`{}` ({id})", plain(&name));
@@ -93,8 +93,8 @@ impl Project {
     /// A file cannot be written.
     pub fn take_over(&mut self, cluster: ClusterFile) -> Result<(), Failure> {
         let id = cluster.cluster_id().expect("`agree_to_take_over` has written a valid id");
-        let first = What::Cluster { id: cluster.id.clone(), name: cluster.name.clone(), provider: cluster.provider.clone() };
-        let records = vec![first, What::Done { step: STEP.to_owned(), result: String::new() }];
+        let first = JournalEntryKind::Cluster { id: cluster.id.clone(), name: cluster.name.clone(), provider: cluster.provider.clone() };
+        let records = vec![first, JournalEntryKind::Done { step: STEP.to_owned(), result: String::new() }];
         let journal = Journal::begin_anew(&self.context.file(JOURNAL), now_ms(), records);
         let journal = journal.map_err(|e| Failure::error("cannot take the cluster over").caused_by(&e))?;
         self.settle(id, cluster, journal)
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn a_script_takes_over_only_the_cluster_that_it_names() {
         let own = ClusterId(7);
-        let consent = |yes, take_over: Option<ClusterId>| Consent { yes, take_over: take_over.map(|id| id.to_string()) };
+        let consent = |yes, take_over: Option<ClusterId>| ConsentFlags { yes, take_over: take_over.map(|id| id.to_string()) };
         for (consent, has_terminal, wanted) in [
             (consent(true, Some(own)), false, "agreed"),
             (consent(true, None), false, "refused"),

@@ -4,7 +4,7 @@
 
 use crate::{
     folder::context::Context,
-    install::{ssh_config::HostConfig, target::Target},
+    install::{ssh_config::HostConfig, target::SshTarget},
     terminal::message::Failure,
 };
 use disco_model::cluster::node::PORT;
@@ -130,7 +130,7 @@ impl Inventory {
 
     /// # Errors
     /// [`HostConfig::of`] fails, or the login user is the node's own user (see [`check_login`]).
-    pub fn target(&self, entry: &Entry) -> Result<Target, Failure> {
+    pub fn target(&self, entry: &Entry) -> Result<SshTarget, Failure> {
         let config = HostConfig::of(&entry.address, entry.user.as_deref(), entry.port)?;
         let target = config.target(self.key.clone(), entry.host_key.clone());
         check_login(&entry.address, &target.user)?;

@@ -5,16 +5,16 @@ use crate::{
     cluster::{client::TimeLimits, node_count, node_count::NotReady},
     folder::context::{ClusterFile, Context},
     project::{
-        Project, Site, admission,
-        fitness::{Facts, MEMORY_CONTROLLER},
-        intent::{Finding, Intent},
+        Project, ProviderBackend, admission,
+        fitness::{MEMORY_CONTROLLER, MachineFacts},
+        intent::{Finding, PlannedSteps},
         options::Options,
     },
     terminal::{message::Failure, text::host_of},
 };
 use disco_model::{
     base::ids::ClusterId,
-    machines::instance::{InstanceSeen, InstanceState},
+    machines::instance::{InstanceObservation, InstanceState},
 };
 use disco_os::free_space;
 use disco_provider::{FirstLaunch, LocalProvider, Provider, ProviderError};
@@ -35,7 +35,7 @@ const THIS_MACHINE: &str = "this machine";
 pub struct Local;
 
 #[tonic::async_trait(?Send)]
-impl Site for Local {
+impl ProviderBackend for Local {
     fn machines(&self, context: &Context, id: ClusterId, cluster: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
         // A missing `discod` is not an error yet. Only starting and ending an instance need it, and those steps report the error.
         Ok(Box::new(LocalProvider::new(context.disco(), id, cluster.name.clone(), context.discod().unwrap_or_default())))
@@ -46,15 +46,15 @@ impl Site for Local {
     }
 
     async fn start_instance(&self, project: &mut Project, _args: &Value) -> Result<Value, Failure> {
-        for finding in Facts::of_this_machine().findings(THIS_MACHINE).iter().filter(|finding| finding.code == MEMORY_CONTROLLER) {
+        for finding in MachineFacts::of_this_machine().findings(THIS_MACHINE).iter().filter(|finding| finding.code == MEMORY_CONTROLLER) {
             project.progress.line(format!("warning: {}", finding.line()));
         }
         start_instance(project).await
     }
 
-    async fn examine_machines(&self, context: &Context, _: &Spawner, _: &Options, _: &Intent) -> Vec<Finding> {
+    async fn examine_machines(&self, context: &Context, _: &Spawner, _: &Options, _: &PlannedSteps) -> Vec<Finding> {
         let disk_free = free_space::size(&context.folder).ok().map(|(_, free)| free);
-        let mut found = Facts { disk_free, ..Facts::of_this_machine() }.findings(THIS_MACHINE);
+        let mut found = MachineFacts { disk_free, ..MachineFacts::of_this_machine() }.findings(THIS_MACHINE);
         found.extend(context.discod().err().map(|failure| Finding::stop("program", failure)));
         found.extend(check_containers().err().map(|failure| Finding::warning("needs_root", failure)));
         found
@@ -92,7 +92,7 @@ pub fn check_containers() -> Result<(), Failure> {
     {
         use disco_os::{syscall, user_namespace};
         // Both reasons name the command that helps.
-        let why = user_namespace::forbidden().or_else(|| user_namespace::Ids::find().err().map(String::from));
+        let why = user_namespace::forbidden().or_else(|| user_namespace::IdRanges::find().err().map(String::from));
         if let Some(why) = why.filter(|_| syscall::effective_uid() != 0) {
             return Err(Failure::negative("you cannot run containers here").hint(why));
         }
@@ -115,7 +115,7 @@ async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     Ok(json!({ "id": seen.id, "address": host, "private_address": host, "state": seen.state.as_str() }))
 }
 
-async fn start_first(project: &mut Project) -> Result<InstanceSeen, Failure> {
+async fn start_first(project: &mut Project) -> Result<InstanceObservation, Failure> {
     let time_limits = TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_millis(300) };
     if project.status(time_limits).await?.is_some() {
         return project.first_instance();
@@ -142,7 +142,7 @@ fn running(project: &mut Project) -> Result<Vec<String>, Failure> {
 }
 
 /// Obtains a certificate for this folder through the instance's control.sock.
-async fn admit(project: &mut Project, first: &InstanceSeen) -> Result<(), Failure> {
+async fn admit(project: &mut Project, first: &InstanceObservation) -> Result<(), Failure> {
     let socket = control_socket(project, &first.id);
     let gone = |project: &mut Project| Ok(!running(project)?.contains(&first.id));
     let asked = admission::connect_when_up(project, &socket, Duration::from_millis(500), gone).await;
@@ -204,14 +204,14 @@ async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> 
 }
 
 async fn revive(project: &mut Project) -> Result<(), Failure> {
-    let again = revive::Again {
+    let again = revive::ReviveOptions {
         answers_within: Duration::from_secs(20),
         hint: "each instance's discod.log under .disco/instances shows what the node is waiting for",
     };
     revive::run(project, again, start_again).await
 }
 
-async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<(), Failure> {
+async fn start_again(project: &mut Project, round: &[InstanceObservation]) -> Result<(), Failure> {
     for instance in round {
         project.context.discod()?;
         let started = project.settled()?.provider.start(&instance.id);
@@ -231,7 +231,7 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
         }
         // Ending a node is mostly waiting, so a large cluster ends an eighth at a time.
         let provider = &*project.settled()?.provider;
-        let end = |some: &[InstanceSeen]| {
+        let end = |some: &[InstanceObservation]| {
             std::thread::scope(|scope| {
                 let threads: Vec<_> = some.iter().map(|instance| scope.spawn(|| provider.terminate(&instance.id))).collect();
                 threads.into_iter().map(|thread| thread.join().expect("the provider does not panic")).collect::<Vec<_>>()

@@ -1,4 +1,4 @@
-//! The providers as `disco` uses them: one `Site` for each.
+//! The providers as `disco` uses them: one `ProviderBackend` for each.
 
 pub mod aws;
 mod hosts;
@@ -10,19 +10,19 @@ mod script;
 
 use crate::{
     folder::context::{ClusterFile, Context},
-    project::{Site, bucket, disks, ports, price},
+    project::{ProviderBackend, bucket, disks, ports, price},
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::base::ids::ClusterId;
 use disco_provider::Provider;
 use proto::v1;
 
-/// The `Site` for the kind of provider that `cluster.json` or client.js names. An empty kind counts as `local`. The kind is empty in a
+/// The `ProviderBackend` for the kind of provider that `cluster.json` or client.js names. An empty kind counts as `local`. The kind is empty in a
 /// folder that got its certificate through a control.sock, because such a folder does not know the provider.
 ///
 /// # Errors
 /// This `disco` does not know the provider: a newer version of `disco` has written the folder.
-pub fn site_of(kind: &str) -> Result<&'static dyn Site, Failure> {
+pub fn site_of(kind: &str) -> Result<&'static dyn ProviderBackend, Failure> {
     match kind {
         "" | "local" => Ok(&local::Local),
         "aws" => Ok(&aws::Aws),
@@ -102,7 +102,7 @@ pub fn make_bucket(context: &Context, out: Out, changes: &[v1::PlannedChange]) -
 
 /// The provider of the cluster that was created from this folder. If there is no such cluster, returns `local`, which has nothing to
 /// change.
-pub fn of_folder(context: &Context) -> Result<&'static dyn Site, Failure> {
+pub fn of_folder(context: &Context) -> Result<&'static dyn ProviderBackend, Failure> {
     let cluster = context.own_cluster()?;
     site_of(cluster.as_ref().map_or("", |cluster| &cluster.provider))
 }

@@ -5,7 +5,7 @@
 //! these checks, the renamed machine would look like a new host with an unknown node on it, and `disco` would delete the data of a working
 //! node. With the checks, `disco` gives the node the newly listed address instead (`hosts/address_change.rs`).
 
-use crate::{install::machine::Found, provider::inventory::Entry, terminal::message::Failure};
+use crate::{install::machine::ExistingInstall, provider::inventory::Entry, terminal::message::Failure};
 use disco_model::base::ids::ClusterId;
 use disco_provider::unit;
 use proto::v1;
@@ -14,7 +14,7 @@ use proto::v1;
 ///
 /// # Errors
 /// The machine is a node of another cluster.
-pub fn check_owner(entry: &Entry, found: &Found, cluster: ClusterId) -> Result<(), Failure> {
+pub fn check_owner(entry: &Entry, found: &ExistingInstall, cluster: ClusterId) -> Result<(), Failure> {
     match &found.cluster {
         Some(other) if *other != cluster.to_string() => {
             Err(Failure::negative(format!("host {} is a node of another cluster ({other})", entry.address)).hint(
@@ -31,7 +31,7 @@ pub fn check_owner(entry: &Entry, found: &Found, cluster: ClusterId) -> Result<(
 ///
 /// # Errors
 /// The machine already has this user, and `disco` did not create it.
-pub fn check_user(entry: &Entry, found: &Found) -> Result<(), Failure> {
+pub fn check_user(entry: &Entry, found: &ExistingInstall) -> Result<(), Failure> {
     let Some(home) = &found.stranger else { return Ok(()) };
     Err(Failure::negative(format!("host {1} has a user `{0}` that disco did not create: its home is {home}", unit::USER, entry.address))
         .hint(format!("disco creates a user of this name with the home {} for the node; rename the existing user", unit::DATA_DIR)))
@@ -44,7 +44,7 @@ pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
 
 /// Returns the node that is installed on this machine, if the cluster lists that node under an address other than the entry's address.
 /// Nodes are normally matched by id. A joining node that has not stored its id yet is matched by the address in its configuration.
-pub fn known_elsewhere<'a>(nodes: &'a [v1::Node], entry: &Entry, found: &Found) -> Option<&'a v1::Node> {
+pub fn known_elsewhere<'a>(nodes: &'a [v1::Node], entry: &Entry, found: &ExistingInstall) -> Option<&'a v1::Node> {
     let is_it = |node: &v1::Node| match &found.node {
         Some(id) => node.id == *id,
         None => found.advertised.as_ref() == Some(&node.address),
@@ -102,14 +102,14 @@ mod tests {
     #[test]
     fn a_host_that_is_a_node_at_another_address_is_recognized() {
         let nodes = [node("1", "10.0.0.11:5080", "ready"), node("2", "10.0.0.12:5080", "ready"), node("3", "[fd00::3]:5080", "left")];
-        let has = |id: Option<&str>, advertised: &str| Found {
+        let has = |id: Option<&str>, advertised: &str| ExistingInstall {
             node: id.map(str::to_owned),
             advertised: Some(advertised.to_owned()),
             configured: true,
-            ..Found::default()
+            ..ExistingInstall::default()
         };
         let (by_address, by_name) = (entry("10.0.0.12"), entry("pi2.local"));
-        let known = |entry: &Entry, found: &Found| known_elsewhere(&nodes, entry, found).map(|node| node.name.as_str());
+        let known = |entry: &Entry, found: &ExistingInstall| known_elsewhere(&nodes, entry, found).map(|node| node.name.as_str());
         assert_eq!(known(&by_name, &has(Some("2"), "10.0.0.12:5080")), Some("n2"), "the host has the identity of n2");
         assert_eq!(known(&by_name, &has(None, "10.0.0.12:5080")), Some("n2"), "the node is joining");
         let twice = check_listed_once(&[by_address.clone(), by_name.clone()], &by_name, &nodes[1]).unwrap_err().in_one_line();
@@ -124,7 +124,7 @@ mod tests {
             (&by_name, has(Some("3"), "[fd00::3]:5080"), "the node has left the cluster"),
             (&by_name, has(Some("9"), "10.0.0.12:5080"), "the cluster does not know its node, and another machine has the address now"),
             (&by_name, has(None, "10.0.0.19:5080"), "the cluster has no node at its address"),
-            (&by_name, Found::default(), "the host has no node"),
+            (&by_name, ExistingInstall::default(), "the host has no node"),
         ] {
             assert_eq!(known(entry, &found), None, "{why}");
         }
@@ -133,8 +133,10 @@ mod tests {
     #[test]
     fn an_existing_user_with_the_nodes_name_is_not_used() {
         let host = entry("10.0.0.12");
-        assert!(check_user(&host, &Found::default()).is_ok());
-        let message = check_user(&host, &Found { stranger: Some("/home/disco".into()), ..Found::default() }).unwrap_err().in_one_line();
+        assert!(check_user(&host, &ExistingInstall::default()).is_ok());
+        let message = check_user(&host, &ExistingInstall { stranger: Some("/home/disco".into()), ..ExistingInstall::default() })
+            .unwrap_err()
+            .in_one_line();
         assert!(message.contains("host 10.0.0.12 has a user `disco` that disco did not create: its home is /home/disco"), "{message}");
     }
 }

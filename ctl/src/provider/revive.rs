@@ -4,13 +4,13 @@
 //! instance on purpose, `disco` starts that instance only if the cluster needs it for a majority.
 
 use crate::{cluster::client::TimeLimits, project::Project, terminal::message::Failure};
-use disco_model::machines::instance::{InstanceSeen, InstanceState};
+use disco_model::machines::instance::{InstanceObservation, InstanceState};
 use std::time::Duration;
 
 /// Long enough for an election, and short enough not to delay the command much.
 const ASK: TimeLimits = TimeLimits { answered: Duration::from_secs(4), unreached: Duration::from_millis(300) };
 /// The provider-specific settings for [`run`].
-pub struct Again {
+pub struct ReviveOptions {
     /// How long to wait for a leader's answer after instances were started.
     pub answers_within: Duration,
     /// Tells the user where to look for the cause if no leader answers.
@@ -24,8 +24,8 @@ const VOTE_MAX: Duration = Duration::from_secs(20);
 /// An instance does not start, or no leader answers even though all instances are running.
 pub async fn run(
     project: &mut Project,
-    again: Again,
-    start: impl AsyncFn(&mut Project, &[InstanceSeen]) -> Result<(), Failure>,
+    again: ReviveOptions,
+    start: impl AsyncFn(&mut Project, &[InstanceObservation]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let seen = project.seen()?;
     if seen.iter().all(|i| i.state == InstanceState::Running) || project.client()?.is_none() {

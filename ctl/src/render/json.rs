@@ -154,7 +154,7 @@ mod tests {
             section.filter(|line| line.starts_with("| `")).map(|row| cells(row).split_whitespace().collect::<Vec<_>>().join(" ")).collect()
         };
         for (heading, codes) in [
-            ("Reasons of errors", refusal::Reason::CODES),
+            ("Reasons of errors", refusal::RefusalReason::CODES),
             ("Codes of problems", Problem::CODES),
             ("Codes of task notes", TaskNote::CODES),
             ("Codes of plan lines", PlannedChange::CODES),

@@ -1,6 +1,6 @@
 //! Writes the cluster's metrics in Prometheus' text format (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use proto::v1;
 use std::fmt::{Display, Write as _};
 
@@ -115,7 +115,7 @@ fn from(link: &v1::LinkUsage) -> &str {
 }
 
 fn of_service(name: &str) -> [(&'static str, String); 2] {
-    let project = Project::of(name);
+    let project = ProjectName::of(name);
     [("service", name.to_owned()), ("project", project.to_string())]
 }
 

@@ -1,7 +1,7 @@
 //! Names the processes that still run another program than their node, and says what ends that.
 
 use crate::terminal::text::plain;
-use disco_model::services::runner::WhyOld;
+use disco_model::services::runner::OldProcessCause;
 use proto::{v1, wire::from_proto};
 use std::collections::BTreeMap;
 
@@ -22,14 +22,16 @@ pub fn lines<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a [v1::OldProcess])
 
 fn way_out(old: &v1::OldProcess) -> String {
     match from_proto::old_process(old).map(|old| old.why) {
-        Some(WhyOld::Pending) => "it is renewed as soon as the node's program is confirmed".into(),
-        Some(WhyOld::HasConnections) => "it takes no new connections, and ends when its open connections have ended".into(),
-        Some(WhyOld::NeedsRoot) => {
+        Some(OldProcessCause::Pending) => "it is renewed as soon as the node's program is confirmed".into(),
+        Some(OldProcessCause::HasConnections) => "it takes no new connections, and ends when its open connections have ended".into(),
+        Some(OldProcessCause::NeedsRoot) => {
             "run `disco upgrade` in the folder that made the cluster; on AWS, replace each machine with `disco instance terminate ID`"
                 .into()
         }
-        Some(WhyOld::FollowsRunner) => "it is renewed after `discod runner`".into(),
-        Some(WhyOld::Failed(why)) => format!("its renewal failed ({why}); the node tries again, and `disco upgrade --back` returns"),
+        Some(OldProcessCause::FollowsRunner) => "it is renewed after `discod runner`".into(),
+        Some(OldProcessCause::Failed(why)) => {
+            format!("its renewal failed ({why}); the node tries again, and `disco upgrade --back` returns")
+        }
         None => old.code.clone(),
     }
 }

@@ -11,19 +11,19 @@ use std::net::SocketAddr;
 
 /// The addresses of the public services, and any problems of the nodes that serve them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Public {
+pub struct PublicSection {
     /// For each service: its name, the URL to open in a browser, and its other public names.
     addresses: Vec<(String, String, Vec<String>)>,
     nodes: Vec<(String, v1::PublicPorts)>,
 }
 
-impl Public {
+impl PublicSection {
     pub fn is_needed(status: &v1::Status) -> bool {
         status.services.iter().any(|service| !service.public.is_empty())
     }
 
     /// `usage`: what each node says about its ports.
-    pub fn new(status: &v1::Status, usage: &v1::UsageReply) -> Public {
+    pub fn new(status: &v1::Status, usage: &v1::UsageReply) -> PublicSection {
         let ports = || usage.nodes.iter().filter_map(|node| Some((node, node.public.as_ref()?)));
         let open = ports().find_map(|(node, ports)| Some((node, ports.http.parse::<SocketAddr>().ok()?)));
         let https = ports().filter_map(|(_, ports)| ports.https.parse::<SocketAddr>().ok()).min_by_key(SocketAddr::port);
@@ -49,10 +49,10 @@ impl Public {
         };
         let shown = |service: &&v1::Service| (service.name.clone(), address(&service.public[0]), service.public[1..].to_vec());
         let nodes = ports().map(|(node, ports)| (node.name.clone(), ports.clone())).collect();
-        Public { addresses: services.iter().map(shown).collect(), nodes }
+        PublicSection { addresses: services.iter().map(shown).collect(), nodes }
     }
 
-    pub fn only(mut self, services: &[String]) -> Public {
+    pub fn only(mut self, services: &[String]) -> PublicSection {
         self.addresses.retain(|(service, ..)| services.contains(service));
         self
     }
@@ -105,7 +105,7 @@ mod tests {
         let status = v1::Status { services: services.iter().enumerate().map(service).collect(), certificates, ..samples::status() };
         let ports = v1::PublicPorts { http: http.into(), https: https.into(), problem: String::new() };
         let node = v1::NodeUsage { node: status.nodes[0].id.clone(), public: Some(ports), ..Default::default() };
-        Public::new(&status, &v1::UsageReply { nodes: vec![node] }).addresses.into_iter().map(|(_, address, _)| address).collect()
+        PublicSection::new(&status, &v1::UsageReply { nodes: vec![node] }).addresses.into_iter().map(|(_, address, _)| address).collect()
     }
 
     #[test]
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn traffic_has_its_columns_only_when_it_is_measured() {
-        let public = Public { addresses: vec![("web".into(), "https://a.org".into(), vec!["b.org".into()])], nodes: Vec::new() };
+        let public = PublicSection { addresses: vec![("web".into(), "https://a.org".into(), vec!["b.org".into()])], nodes: Vec::new() };
         assert_eq!(public.screen(None, Paint::off()), "\nPUBLIC AT      SERVICE  ALSO\nhttps://a.org  web      b.org\n");
         let lines = "\nPUBLIC AT      SERVICE  REQUESTS  ERRORS  ALSO\nhttps://a.org  web      -         -       b.org\n";
         assert_eq!(public.screen(Some(&BTreeMap::new()), Paint::off()), lines);
@@ -130,7 +130,7 @@ mod tests {
     fn a_port_that_another_program_has_is_named() {
         let ports = v1::PublicPorts { problem: "cannot open port 80: nginx (process 12) uses it".into(), ..Default::default() };
         let node = v1::NodeUsage { name: "n1".into(), public: Some(ports), ..Default::default() };
-        let public = Public::new(&samples::status(), &v1::UsageReply { nodes: vec![node] });
+        let public = PublicSection::new(&samples::status(), &v1::UsageReply { nodes: vec![node] });
         let expected = "  node n1 does not serve public names: cannot open port 80: nginx (process 12) uses it\n";
         assert_eq!(public.screen(None, Paint::off()), expected);
     }

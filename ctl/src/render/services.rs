@@ -7,7 +7,7 @@ use crate::{
         text::{Paint, plain, short},
     },
 };
-use disco_model::{base::units, projects::project::Project};
+use disco_model::{base::units, projects::project::ProjectName};
 use proto::v1;
 use std::fmt::Write as _;
 
@@ -37,9 +37,10 @@ pub fn screen(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Str
 /// followed by its services.
 pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> String {
     let mut table = Table::new(&["SERVICE", "RUNNING", "VERSION", "ADDRESSES", "NOTE"]);
-    let mut of_projects: Vec<(Project, &v1::Service)> = services.iter().map(|service| (Project::of(&service.name), service)).collect();
+    let mut of_projects: Vec<(ProjectName, &v1::Service)> =
+        services.iter().map(|service| (ProjectName::of(&service.name), service)).collect();
     of_projects.sort_by(|(one, _), (other, _)| one.cmp(other));
-    let mut group = Project::FIRST;
+    let mut group = ProjectName::FIRST;
     for (project, service) in of_projects {
         if project != group {
             table.row(&[&format!("{project}/"), "", "", "", ""]);
@@ -213,7 +214,7 @@ fn tasks(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String {
 }
 
 /// `disco ps`: a line for each task, and for each service that has none or cannot place one.
-pub fn task_list(services: &[v1::Service], nodes: &[v1::Node], project: &Project, paint: Paint) -> String {
+pub fn task_list(services: &[v1::Service], nodes: &[v1::Node], project: &ProjectName, paint: Paint) -> String {
     let mut table = Table::new(&["TASK", "IMAGE", "STATE", "NODE", "RESTARTS", "PORTS", "NOTE"]);
     for service in services {
         for task in &service.tasks {

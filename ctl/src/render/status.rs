@@ -2,7 +2,7 @@
 
 use super::services;
 use crate::terminal::{
-    live::Expendable::{self, First, Last},
+    live::ShrinkableBlock::{self, First, Last},
     table::Table,
     text::{Paint, age, plain, short, size},
 };
@@ -14,7 +14,7 @@ use std::fmt::Write as _;
 const EVENTS_SHOWN: usize = 8;
 
 /// The blocks that may be shortened to fit a small terminal, from most to least important: nodes, services, instances and events.
-pub const EXPENDABLE: [Expendable; 4] = [First(1), First(2), First(3), Last(5)];
+pub const EXPENDABLE: [ShrinkableBlock; 4] = [First(1), First(2), First(3), Last(5)];
 
 pub fn screen(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     blocks(status, now_ms, paint).concat()

@@ -3,7 +3,7 @@
 use super::services::name_of;
 use crate::terminal::{
     local_time,
-    meter::Meter,
+    meter::ProgressBar,
     table::Table,
     text::{Paint, age, short, size},
 };
@@ -15,7 +15,7 @@ use disco_model::{
 use proto::v1;
 
 /// Shows how far the work on one of these volumes has come, or only `verb` and the names while the leader does not say.
-pub fn show_progress(meter: &Meter, status: &v1::Status, verb: &str, names: &[&str]) {
+pub fn show_progress(meter: &ProgressBar, status: &v1::Status, verb: &str, names: &[&str]) {
     match status.copying.iter().find(|work| names.contains(&work.volume.as_str())) {
         Some(v1::VolumeProgress { volume, stage, done_bytes, bytes }) => {
             let of = if bytes >= done_bytes { format!(" of {}", size(*bytes)) } else { String::new() };

@@ -5,7 +5,7 @@
 
 use crate::{
     folder::context::Context,
-    project::{intent::Intent, options::Options},
+    project::{intent::PlannedSteps, options::Options},
     provider::site_of,
     script::ops,
     terminal::{
@@ -25,7 +25,7 @@ const NOWHERE: &str = "0.0.0.0";
 pub const SILENT_MAX: Duration = Duration::from_secs(5);
 
 struct Stand {
-    asked: RefCell<Intent>,
+    asked: RefCell<PlannedSteps>,
     /// `None`: nothing is printed.
     out: Option<Out>,
 }
@@ -99,13 +99,13 @@ async fn nodes_max(context: &Context) -> Option<u32> {
 ///
 /// # Errors
 /// client.js fails, or returns no cluster.
-pub async fn rehearse(context: &Context, out: Option<Out>) -> Result<(Options, Intent), Failure> {
+pub async fn rehearse(context: &Context, out: Option<Out>) -> Result<(Options, PlannedSteps), Failure> {
     let stand = Stand { asked: RefCell::default(), out };
     Ok((play(context, &stand).await?, stand.asked.into_inner()))
 }
 
 /// The steps that client.js asks for until it ends, fails or takes too long. Prints nothing: the real run reports the script's faults.
-pub async fn foresee(context: &Context) -> Intent {
+pub async fn foresee(context: &Context) -> PlannedSteps {
     let stand = Stand { asked: RefCell::default(), out: None };
     proto::with_timeout(SILENT_MAX, play(context, &stand)).await;
     stand.asked.into_inner()
@@ -145,7 +145,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
     out.data(bill(found.bill.clone(), asked.nodes))?;
     if let Some(nodes) = most {
         let named =
-            if found.bill.is_some() { site.examine(context, &options, &Intent { nodes, ..asked.clone() }).await.bill } else { None };
+            if found.bill.is_some() { site.examine(context, &options, &PlannedSteps { nodes, ..asked.clone() }).await.bill } else { None };
         out.data(format!("highest price, at `nodes.max`:\n{}", bill(named, nodes)))?;
     }
     Ok(Exit::Changes)

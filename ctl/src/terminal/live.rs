@@ -9,7 +9,7 @@ const PLAIN: &str = "\x1b[0m";
 
 /// The index of a block of text that may be shortened to fit a small terminal.
 #[derive(Clone, Copy)]
-pub enum Expendable {
+pub enum ShrinkableBlock {
     /// The first lines of this block are the most important ones.
     First(usize),
     /// The last lines are the most important ones, as for events.
@@ -18,7 +18,7 @@ pub enum Expendable {
 
 /// Places the blocks of text one below the other, at the top of the terminal. If they do not fit, the blocks in `expendable` are shortened,
 /// beginning with the last one. Each line is cut at the right edge.
-pub fn frame(blocks: Vec<String>, expendable: &[Expendable]) -> String {
+pub fn frame(blocks: Vec<String>, expendable: &[ShrinkableBlock]) -> String {
     let window = raw::window().map(|(rows, columns)| (rows as usize, columns as usize));
     // Some terminals do not say how large they are.
     match window.filter(|(rows, columns)| *rows > 0 && *columns > 0) {
@@ -27,13 +27,13 @@ pub fn frame(blocks: Vec<String>, expendable: &[Expendable]) -> String {
     }
 }
 
-fn fit(blocks: Vec<String>, expendable: &[Expendable], rows: usize, columns: usize) -> String {
+fn fit(blocks: Vec<String>, expendable: &[ShrinkableBlock], rows: usize, columns: usize) -> String {
     let mut blocks: Vec<Vec<String>> = blocks.iter().map(|block| block.lines().map(str::to_owned).collect()).collect();
     // The cursor needs the last row.
     let most = rows.saturating_sub(1);
     for expendable in expendable.iter().rev() {
         let over = blocks.iter().map(Vec::len).sum::<usize>().saturating_sub(most);
-        let (Expendable::First(block) | Expendable::Last(block)) = *expendable;
+        let (ShrinkableBlock::First(block) | ShrinkableBlock::Last(block)) = *expendable;
         let Some(block) = blocks.get_mut(block).filter(|_| over > 0) else { continue };
         // Remove one extra line, to make room for the line that says how many lines are missing. Always keep the block's first two lines,
         // which are an empty line and the heading.
@@ -41,8 +41,8 @@ fn fit(blocks: Vec<String>, expendable: &[Expendable], rows: usize, columns: usi
         if kept + 1 < block.len() {
             let missing = block.len() - kept;
             let left_out = match expendable {
-                Expendable::First(_) => kept..block.len(),
-                Expendable::Last(_) => 2..2 + missing,
+                ShrinkableBlock::First(_) => kept..block.len(),
+                ShrinkableBlock::Last(_) => 2..2 + missing,
             };
             block.splice(left_out, [format!("… {missing} more")]);
         }
@@ -75,7 +75,7 @@ pub(super) fn cut(line: &str, columns: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::Expendable::{First, Last};
+    use super::ShrinkableBlock::{First, Last};
     use super::*;
 
     #[test]

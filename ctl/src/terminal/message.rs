@@ -5,8 +5,8 @@
 
 use super::text::{Paint, harmless};
 use disco_model::{
-    base::{codes::Coded, error_chain::with_causes},
-    refusal::Reason,
+    base::{codes::CodeWithFields, error_chain::with_causes},
+    refusal::RefusalReason,
 };
 use std::{error::Error, fmt::Write as _};
 
@@ -52,7 +52,7 @@ pub struct Failure {
 pub struct ErrorCode {
     /// One of [`OWN_CODES`], or the code of a refusal.
     pub code: String,
-    pub reason: Option<Coded>,
+    pub reason: Option<CodeWithFields>,
 }
 
 /// The codes of failures that are no refusals of the cluster.
@@ -108,7 +108,7 @@ impl Failure {
     }
 
     /// Gives the codes with which the cluster refuses an unknown name, if `disco` has found that out by itself.
-    pub fn not_found(self, reason: Option<Reason>) -> Failure {
+    pub fn not_found(self, reason: Option<RefusalReason>) -> Failure {
         self.coded(ErrorCode { code: "not_found".into(), reason: reason.map(|reason| reason.coded()) })
     }
 

@@ -16,19 +16,19 @@ const STEP_MS: u64 = 250;
 static IS_DRAWN: AtomicBool = AtomicBool::new(false);
 
 /// Dropping it erases the bar.
-pub struct Meter {
+pub struct ProgressBar {
     started: Instant,
     is_on: bool,
 }
 
-impl Default for Meter {
-    fn default() -> Meter {
-        Meter { started: Instant::now(), is_on: stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|kind| kind != "dumb") }
+impl Default for ProgressBar {
+    fn default() -> ProgressBar {
+        ProgressBar { started: Instant::now(), is_on: stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|kind| kind != "dumb") }
     }
 }
 
-impl Meter {
-    pub fn unless(mut self, is_off: bool) -> Meter {
+impl ProgressBar {
+    pub fn unless(mut self, is_off: bool) -> ProgressBar {
         self.is_on &= !is_off;
         self
     }
@@ -55,7 +55,7 @@ impl Meter {
     }
 }
 
-impl Drop for Meter {
+impl Drop for ProgressBar {
     fn drop(&mut self) {
         erase();
     }

@@ -1,6 +1,6 @@
 //! Asks the user for input on the terminal: a yes/no answer, or a secret.
 
-use super::{message::Failure, out::Out, raw::Raw, text::plain};
+use super::{message::Failure, out::Out, raw::RawMode, text::plain};
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
 /// The maximum number of bytes to read for an answer. Every valid answer is shorter.
@@ -40,7 +40,7 @@ pub async fn hidden(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
     let what = plain(what);
     let line = smol::unblock(move || {
         // Use raw mode, so that Ctrl-C cannot end `disco` while the terminal's echo is still turned off.
-        let _raw = Raw::begin()?;
+        let _raw = RawMode::begin()?;
         out.ask(format!("{what} (not shown): "));
         let line = read_line(io::stdin().lock().bytes());
         out.ask("\r\n");

@@ -4,21 +4,21 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 use std::io::{self, IsTerminal, stdin, stdout};
 
 /// Keeps the terminal in raw mode. Dropping this value restores the previous settings.
-pub struct Raw(Termios);
+pub struct RawMode(Termios);
 
-impl Raw {
+impl RawMode {
     /// # Errors
     /// Standard input is not a terminal.
-    pub fn begin() -> io::Result<Raw> {
+    pub fn begin() -> io::Result<RawMode> {
         let before = tcgetattr(stdin())?;
         let mut raw = before.clone();
         raw.make_raw();
         tcsetattr(stdin(), OptionalActions::Now, &raw)?;
-        Ok(Raw(before))
+        Ok(RawMode(before))
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         // If the terminal is gone, there is nothing to restore.
         let _ = tcsetattr(stdin(), OptionalActions::Now, &self.0);

@@ -5,8 +5,8 @@ use super::*;
 
 const SMALL: Capacity = Capacity { awaiting_client_hello: 4, handshakes: 4, unknown_callers: 2, known: 3 };
 
-fn source(name: &str) -> Source {
-    Source::of([10, 0, 0, *name.as_bytes().first().expect("not empty")].into())
+fn source(name: &str) -> SourceNetwork {
+    SourceNetwork::of([10, 0, 0, *name.as_bytes().first().expect("not empty")].into())
 }
 
 /// A listening port with a small capacity. A connection's name consists of a letter for its source, followed by a number: `a1`, `a2`, `b1`.
@@ -26,16 +26,16 @@ impl Port {
     /// Returns the connections that the port closed, or `full` if there was no place for the connection `name`.
     fn step(&mut self, at_ms: u64, name: &str, action: &str) -> String {
         let now = self.start + Duration::from_millis(at_ms);
-        let (from, caller) = (Party::Source(source(name)), Party::Caller(name.as_bytes()[0].into()));
+        let (from, caller) = (ConnectionGroup::Source(source(name)), ConnectionGroup::Caller(name.as_bytes()[0].into()));
         let id = self.ids.get(name).copied().unwrap_or(u64::MAX);
         let closed = match action {
             "connects" => self.table.accept(Some(source(name)), from, self.capacity, now, name.to_owned()).map(|(id, closed)| {
                 self.ids.insert(name.to_owned(), id);
                 closed
             }),
-            "sends ClientHello" => self.table.advance(id, Stage::Handshake, from, self.capacity, now),
-            "is unknown" => self.table.advance(id, Stage::Unknown, from, self.capacity, now),
-            "is known" => self.table.advance(id, Stage::Known, caller, self.capacity, now),
+            "sends ClientHello" => self.table.advance(id, ConnectionStage::Handshake, from, self.capacity, now),
+            "is unknown" => self.table.advance(id, ConnectionStage::Unknown, from, self.capacity, now),
+            "is known" => self.table.advance(id, ConnectionStage::Known, caller, self.capacity, now),
             "becomes unknown" => {
                 self.table.mark_unknown(id);
                 Ok(Vec::new())

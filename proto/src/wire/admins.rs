@@ -4,9 +4,9 @@ use super::refusal::refuse;
 use crate::v1;
 use disco_model::{
     base::{codec, ids::RequestId},
-    cluster::admin::{Admins, PublicKey, Scope},
+    cluster::admin::{AdminScope, Admins, PublicKey},
     command::Command,
-    query::{Op, Request as Ask},
+    query::{Request as Ask, WriteOp},
 };
 use tonic::Status;
 
@@ -19,7 +19,7 @@ pub fn question(issue: v1::AdminIssue) -> Result<Ask, Status> {
     let by = codec::decode(&issue.by).map_err(|why| refuse("invalid", format!("`by`: {why}")))?;
     let scope = issue.scope.as_deref().map(codec::decode).transpose().map_err(|why| refuse("invalid", format!("`scope`: {why}")))?;
     let id = RequestId { client: issue.client, sequence: issue.sequence };
-    Ok(Ask::Write { id, op: Op::Command(Command::AdminIssue { name: issue.name, key: PublicKey(issue.key), by, scope }) })
+    Ok(Ask::Write { id, op: WriteOp::Command(Command::AdminIssue { name: issue.name, key: PublicKey(issue.key), by, scope }) })
 }
 
 /// The list of administrators as the API shows it. `admins` is `None` if the cluster keeps no list yet. In that case it accepts
@@ -29,9 +29,9 @@ pub fn listing(admins: Option<Admins>) -> v1::Admins {
     let listed = admins.listed.into_iter().map(|admin| {
         let (scope, project, allow) = match admin.scope {
             None => Default::default(),
-            Some(Scope::Admin) => ("admin", String::new(), Vec::new()),
-            Some(Scope::Deploy(project, rights)) => ("deploy", project.to_string(), rights.words()),
-            Some(Scope::Read) => ("read", String::new(), Vec::new()),
+            Some(AdminScope::Admin) => ("admin", String::new(), Vec::new()),
+            Some(AdminScope::Deploy(project, rights)) => ("deploy", project.to_string(), rights.words()),
+            Some(AdminScope::Read) => ("read", String::new(), Vec::new()),
         };
         v1::Admin {
             name: admin.name,

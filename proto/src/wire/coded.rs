@@ -1,18 +1,18 @@
 //! Converts codes with fields (`disco_model::base::codes`) to and from protobuf, and to JSON.
 
 use crate::v1::{self, coded_field::Value as Wire};
-use disco_model::base::codes::{Coded, OTHER, Value};
+use disco_model::base::codes::{CodeWithFields, FieldValue, OTHER};
 use serde_json::json;
 
-impl From<Coded> for v1::Coded {
-    fn from(coded: Coded) -> v1::Coded {
+impl From<CodeWithFields> for v1::Coded {
+    fn from(coded: CodeWithFields) -> v1::Coded {
         let field = |(name, value)| {
             let value = match value {
-                Value::Unknown => None,
-                Value::Text(text) => Some(Wire::Text(text)),
-                Value::Number(number) => Some(Wire::Number(number)),
-                Value::Flag(flag) => Some(Wire::Flag(flag)),
-                Value::Texts(texts) => Some(Wire::Texts(v1::Texts { texts })),
+                FieldValue::Unknown => None,
+                FieldValue::Text(text) => Some(Wire::Text(text)),
+                FieldValue::Number(number) => Some(Wire::Number(number)),
+                FieldValue::Flag(flag) => Some(Wire::Flag(flag)),
+                FieldValue::Texts(texts) => Some(Wire::Texts(v1::Texts { texts })),
             };
             v1::CodedField { name, value }
         };
@@ -20,35 +20,35 @@ impl From<Coded> for v1::Coded {
     }
 }
 
-impl From<&v1::Coded> for Coded {
-    fn from(coded: &v1::Coded) -> Coded {
+impl From<&v1::Coded> for CodeWithFields {
+    fn from(coded: &v1::Coded) -> CodeWithFields {
         let field = |field: &v1::CodedField| {
             let value = match field.value.clone() {
-                None => Value::Unknown,
-                Some(Wire::Text(text)) => Value::Text(text),
-                Some(Wire::Number(number)) => Value::Number(number),
-                Some(Wire::Flag(flag)) => Value::Flag(flag),
-                Some(Wire::Texts(list)) => Value::Texts(list.texts),
+                None => FieldValue::Unknown,
+                Some(Wire::Text(text)) => FieldValue::Text(text),
+                Some(Wire::Number(number)) => FieldValue::Number(number),
+                Some(Wire::Flag(flag)) => FieldValue::Flag(flag),
+                Some(Wire::Texts(list)) => FieldValue::Texts(list.texts),
             };
             (field.name.clone(), value)
         };
-        Coded { code: coded.code.clone(), fields: coded.fields.iter().map(field).collect() }
+        CodeWithFields { code: coded.code.clone(), fields: coded.fields.iter().map(field).collect() }
     }
 }
 
 /// `{ code, fields }`. Without `coded`, the code is `other`.
 pub fn json(coded: Option<&v1::Coded>) -> serde_json::Value {
-    let coded = coded.map_or_else(|| Coded::new(OTHER), Coded::from);
+    let coded = coded.map_or_else(|| CodeWithFields::new(OTHER), CodeWithFields::from);
     json!({ "code": coded.code, "fields": fields_json(&coded.fields) })
 }
 
-pub fn fields_json(fields: &[(String, Value)]) -> serde_json::Value {
-    let value = |value: &Value| match value {
-        Value::Unknown => serde_json::Value::Null,
-        Value::Text(text) => json!(text),
-        Value::Number(number) => json!(number),
-        Value::Flag(flag) => json!(flag),
-        Value::Texts(texts) => json!(texts),
+pub fn fields_json(fields: &[(String, FieldValue)]) -> serde_json::Value {
+    let value = |value: &FieldValue| match value {
+        FieldValue::Unknown => serde_json::Value::Null,
+        FieldValue::Text(text) => json!(text),
+        FieldValue::Number(number) => json!(number),
+        FieldValue::Flag(flag) => json!(flag),
+        FieldValue::Texts(texts) => json!(texts),
     };
     fields.iter().map(|(name, one)| (name.clone(), value(one))).collect()
 }

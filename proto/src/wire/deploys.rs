@@ -4,21 +4,21 @@ use super::refusal::invalid;
 use crate::v1::{self, deploy_change::Step};
 use disco_model::{
     command::ProjectChange,
-    projects::deploy::{DeployReport, DeployView, DeployWish, Fault, Pin},
+    projects::deploy::{DeployFailure, DeployReport, DeployRequest, DeployView, PinnedCommit},
 };
 use tonic::Status;
 
 pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> {
     let (wish, report) = (ProjectChange::DeployWish, ProjectChange::DeployReport);
     Ok(match change.step.ok_or_else(|| invalid("step", "missing"))? {
-        Step::Retry(_) => wish(DeployWish::Retry),
-        Step::Pin(commit) => wish(DeployWish::Pin(commit)),
-        Step::Unpin(_) => wish(DeployWish::Unpin),
+        Step::Retry(_) => wish(DeployRequest::Retry),
+        Step::Pin(commit) => wish(DeployRequest::Pin(commit)),
+        Step::Unpin(_) => wish(DeployRequest::Unpin),
         Step::Head(commit) => report(DeployReport::Head(commit)),
         Step::GitError(why) => report(DeployReport::GitError(why)),
         Step::Begin(commit) => report(DeployReport::Begin(commit)),
         Step::End(v1::DeployEnd { attempt, fault }) => {
-            let fault = fault.map(|v1::DeployFault { why, log, is_cut_short }| Fault { why, log, is_cut_short });
+            let fault = fault.map(|v1::DeployFault { why, log, is_cut_short }| DeployFailure { why, log, is_cut_short });
             report(DeployReport::End { attempt, fault })
         }
     })
@@ -34,12 +34,12 @@ pub(super) fn view(DeployView { git, branch, record, is_watched }: DeployView) -
         wanted,
         next,
         failed,
-        fault: fault.map(|Fault { why, log, is_cut_short }| v1::DeployFault { why, log, is_cut_short }),
+        fault: fault.map(|DeployFailure { why, log, is_cut_short }| v1::DeployFault { why, log, is_cut_short }),
         head: record.head,
         git_error: record.git_error,
         awaits_poll: record.awaits_poll,
         is_pinned: record.pin.is_some(),
-        pinned_version: if let Some(Pin::Version(number)) = record.pin { Some(number) } else { None },
+        pinned_version: if let Some(PinnedCommit::Version(number)) = record.pin { Some(number) } else { None },
         attempt: record.building.as_ref().map_or(0, |attempt| attempt.index),
         tries: record.building.as_ref().map_or(0, |attempt| attempt.tries),
         building: record.building.map(|attempt| attempt.commit),

@@ -16,7 +16,7 @@ use disco_model::{
         limits,
     },
     cluster::{
-        authority::{CertificateStatus, NextKeys, Stage},
+        authority::{CertificateStatus, NextCaKeys, RotationStage},
         node::{Role, TaskUsers},
         settings::{BelowMin, SettingsChange},
     },
@@ -24,12 +24,12 @@ use disco_model::{
     machines::instance::InstanceDesired,
     network::{
         certificate::CertificateAuthority,
-        ingress::{VisitorLimit, VisitorTrouble},
+        ingress::{VisitorLimit, VisitorProblem},
         table::NetworkLimit,
     },
-    projects::{builds::BuildOrder, permissions::Rights},
-    query::{Op, Peer, Principal, Query, Report},
-    services::{container::Image, log_drain::DrainTrouble, runner::OldProcess},
+    projects::{builds::BuildOrder, permissions::Permissions},
+    query::{ManagerContact, NodeReport, Principal, Query, WriteOp},
+    services::{container::Image, log_drain::DrainProblem, runner::OldProcess},
     volumes::volume::VolumeChange,
 };
 use std::collections::{BTreeMap, HashMap};
@@ -39,7 +39,7 @@ use tonic::Status;
 ///
 /// # Errors
 /// `invalid`, naming the field.
-pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKeys, Status>) -> Result<(RequestId, Op), Status> {
+pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextCaKeys, Status>) -> Result<(RequestId, WriteOp), Status> {
     use v1::write_request::Op as Wire;
     if request.client == 0 {
         // 0 means that the caller has not set a client id. If we accepted it, the requests of two such callers would look like one repeated
@@ -48,27 +48,27 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
     }
     let id = RequestId { client: request.client, sequence: request.sequence };
     let op = match request.op.ok_or_else(|| invalid("op", "missing"))? {
-        Wire::Scale(scale) => Op::Command(Command::Scale(scale.nodes)),
-        Wire::Configure(change) => Op::Command(Command::Configure(settings(change)?)),
-        Wire::KvSet(set) => Op::Command(Command::KvSet { key: set.key, value: set.value }),
-        Wire::KvDelete(delete) => Op::Command(Command::KvDelete(delete.key)),
+        Wire::Scale(scale) => WriteOp::Command(Command::Scale(scale.nodes)),
+        Wire::Configure(change) => WriteOp::Command(Command::Configure(settings(change)?)),
+        Wire::KvSet(set) => WriteOp::Command(Command::KvSet { key: set.key, value: set.value }),
+        Wire::KvDelete(delete) => WriteOp::Command(Command::KvDelete(delete.key)),
         Wire::TokenCreate(create) => tokens::create(role(&create.role)?, &create),
-        Wire::TokenRevoke(revoke) => Op::Command(Command::TokenRevoke(revoke.id)),
-        Wire::NodeRemove(remove) => Op::NodeRemove(remove.node),
-        Wire::InstanceSet(set) => Op::Command(Command::InstanceSet { id: set.instance, desired: desired(&set.desired)? }),
-        Wire::Destroy(v1::Destroy {}) => Op::Command(Command::Destroy),
-        Wire::ModulesPut(put) => Op::Command(Command::ModulesPut(put.files.into_iter().collect())),
-        Wire::ModulesRollback(v1::ModulesRollback {}) => Op::Command(Command::ModulesRollback),
-        Wire::ServiceScale(scale) => Op::Command(Command::ServiceScale { name: scale.name, replicas: scale.replicas }),
-        Wire::ServiceRestart(service) => Op::Command(Command::ServiceRestart(service.name)),
-        Wire::ServiceRollback(service) => Op::Command(Command::ServiceRollback(service.name)),
-        Wire::ServiceRemove(service) => Op::Command(Command::ServiceRemove(service.name)),
-        Wire::NodeDrain(drain) => Op::NodeDrain { node: drain.node, drain: drain.drain },
-        Wire::CaRotate(v1::CaRotate {}) => Op::CaRotate(Box::new(new_keys()?)),
-        Wire::CaAdvance(advance) => Op::Command(Command::CaAdvance { from: stage(&advance.from)?, force: advance.force }),
-        Wire::NodePrefer(prefer) => Op::NodePrefer { node: prefer.node, role: role(&prefer.role)? },
+        Wire::TokenRevoke(revoke) => WriteOp::Command(Command::TokenRevoke(revoke.id)),
+        Wire::NodeRemove(remove) => WriteOp::NodeRemove(remove.node),
+        Wire::InstanceSet(set) => WriteOp::Command(Command::InstanceSet { id: set.instance, desired: desired(&set.desired)? }),
+        Wire::Destroy(v1::Destroy {}) => WriteOp::Command(Command::Destroy),
+        Wire::ModulesPut(put) => WriteOp::Command(Command::ModulesPut(put.files.into_iter().collect())),
+        Wire::ModulesRollback(v1::ModulesRollback {}) => WriteOp::Command(Command::ModulesRollback),
+        Wire::ServiceScale(scale) => WriteOp::Command(Command::ServiceScale { name: scale.name, replicas: scale.replicas }),
+        Wire::ServiceRestart(service) => WriteOp::Command(Command::ServiceRestart(service.name)),
+        Wire::ServiceRollback(service) => WriteOp::Command(Command::ServiceRollback(service.name)),
+        Wire::ServiceRemove(service) => WriteOp::Command(Command::ServiceRemove(service.name)),
+        Wire::NodeDrain(drain) => WriteOp::NodeDrain { node: drain.node, drain: drain.drain },
+        Wire::CaRotate(v1::CaRotate {}) => WriteOp::CaRotate(Box::new(new_keys()?)),
+        Wire::CaAdvance(advance) => WriteOp::Command(Command::CaAdvance { from: stage(&advance.from)?, force: advance.force }),
+        Wire::NodePrefer(prefer) => WriteOp::NodePrefer { node: prefer.node, role: role(&prefer.role)? },
         Wire::Project(write) => projects::write(write)?,
-        Wire::UpgradeFinish(v1::UpgradeFinish {}) => Op::UpgradeFinish,
+        Wire::UpgradeFinish(v1::UpgradeFinish {}) => WriteOp::UpgradeFinish,
         Wire::VolumeRemove(remove) => volume(VolumeChange::Remove { name: remove.name, used: remove.used }),
         Wire::VolumeRestore(v1::VolumeRestore { number, replace, import }) => volume(VolumeChange::Restore { number, replace, import }),
         Wire::VolumeImport(new) => {
@@ -88,17 +88,17 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
         Wire::ImageSet(set) => {
             let digest = set.digest.parse().map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
             let architectures = (!set.architectures.is_empty()).then(|| set.architectures.into_iter().collect());
-            Op::Command(Command::ImageSet { name: set.name, digest, bytes: set.bytes, architectures })
+            WriteOp::Command(Command::ImageSet { name: set.name, digest, bytes: set.bytes, architectures })
         }
-        Wire::BuildStart(start) => Op::Command(Command::BuildStart(build_order(&start)?.into())),
-        Wire::ServiceRun(service) => Op::Command(Command::ServiceRun(service.name)),
+        Wire::BuildStart(start) => WriteOp::Command(Command::BuildStart(build_order(&start)?.into())),
+        Wire::ServiceRun(service) => WriteOp::Command(Command::ServiceRun(service.name)),
         Wire::ServiceImage(v1::ServiceImage { service, name, digest }) => {
             let digest = digest.parse().map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
-            Op::Command(Command::ServiceImage { service, image: Image { name, digest: Some(digest) } })
+            WriteOp::Command(Command::ServiceImage { service, image: Image { name, digest: Some(digest) } })
         }
-        Wire::ImageRemove(remove) => Op::Command(Command::ImageRemove(remove.name)),
-        Wire::StateCheck(v1::StateCheck {}) => Op::Command(Command::StateCheck),
-        Wire::AdminRevoke(revoke) => Op::Command(Command::AdminRevoke { name: revoke.name, last: revoke.last }),
+        Wire::ImageRemove(remove) => WriteOp::Command(Command::ImageRemove(remove.name)),
+        Wire::StateCheck(v1::StateCheck {}) => WriteOp::Command(Command::StateCheck),
+        Wire::AdminRevoke(revoke) => WriteOp::Command(Command::AdminRevoke { name: revoke.name, last: revoke.last }),
     };
     Ok((id, op))
 }
@@ -107,7 +107,7 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
 /// The order is malformed.
 pub fn build_order(start: &v1::BuildStart) -> Result<BuildOrder, Status> {
     let is_named =
-        |order: &BuildOrder| disco_model::projects::project::Project::parse(order.project.name()).as_ref() == Some(&order.project);
+        |order: &BuildOrder| disco_model::projects::project::ProjectName::parse(order.project.name()).as_ref() == Some(&order.project);
     codec::decode(&start.order).ok().filter(is_named).ok_or_else(|| refuse("invalid", "`order` is malformed"))
 }
 
@@ -128,20 +128,20 @@ pub fn query(request: v1::ReadRequest) -> Result<Query, Status> {
     })
 }
 
-fn volume(change: VolumeChange) -> Op {
-    Op::Command(Command::Volume(change))
+fn volume(change: VolumeChange) -> WriteOp {
+    WriteOp::Command(Command::Volume(change))
 }
 
 /// Converts a node's report. `from` is the node named in the caller's certificate.
 ///
 /// # Errors
 /// `denied` if the report is for another node, `invalid` if the report's node id cannot be parsed.
-pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status> {
+pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, Status> {
     let node = node_id(&request.node)?;
     if node != from {
         return Err(refuse("denied", format!("node {from} may not report for node {node}")));
     }
-    Ok(Report {
+    Ok(NodeReport {
         node,
         boot: request.boot,
         address: request.address,
@@ -185,8 +185,8 @@ fn cut(text: String) -> String {
 }
 
 /// `None`: it is from a later release.
-fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::Condition> {
-    let mut condition: disco_model::cluster::condition::Condition = codec::decode(bytes).ok()?;
+fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::NodeCondition> {
+    let mut condition: disco_model::cluster::condition::NodeCondition = codec::decode(bytes).ok()?;
     condition.texts().for_each(|text| *text = cut(std::mem::take(text)));
     Some(condition)
 }
@@ -200,18 +200,18 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
         }
         NetworkLimit::PortClosed(why) => NetworkLimit::PortClosed(cut(why)),
         NetworkLimit::Link { service, target, max } => NetworkLimit::Link { service: cut(service), target: cut(target), max },
-        NetworkLimit::Drain(service, DrainTrouble::Fails { why }) => {
-            NetworkLimit::Drain(cut(service), DrainTrouble::Fails { why: cut(why) })
+        NetworkLimit::Drain(service, DrainProblem::Fails { why }) => {
+            NetworkLimit::Drain(cut(service), DrainProblem::Fails { why: cut(why) })
         }
-        NetworkLimit::Drain(service, dropped @ DrainTrouble::Dropped { .. }) => NetworkLimit::Drain(cut(service), dropped),
+        NetworkLimit::Drain(service, dropped @ DrainProblem::Dropped { .. }) => NetworkLimit::Drain(cut(service), dropped),
         NetworkLimit::NoSwitch { why } => NetworkLimit::NoSwitch { why: cut(why) },
         NetworkLimit::NoAddress { at } => NetworkLimit::NoAddress { at: cut(at) },
-        NetworkLimit::Visitors(VisitorTrouble::Limit(limit)) => NetworkLimit::Visitors(VisitorTrouble::Limit(match limit {
+        NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => NetworkLimit::Visitors(VisitorProblem::Limit(match limit {
             VisitorLimit::Share(service) => VisitorLimit::Share(cut(service)),
             VisitorLimit::Address(address) => VisitorLimit::Address(cut(address)),
             VisitorLimit::Memory | VisitorLimit::Files => limit,
         })),
-        limit @ (NetworkLimit::Visitors(VisitorTrouble::Restart) | NetworkLimit::Table { .. } | NetworkLimit::Proxy { .. }) => limit,
+        limit @ (NetworkLimit::Visitors(VisitorProblem::Restart) | NetworkLimit::Table { .. } | NetworkLimit::Proxy { .. }) => limit,
     })
 }
 
@@ -253,7 +253,7 @@ pub fn principal(text: &str) -> Result<Principal, Status> {
             }
             Some(("deploy", rest)) => {
                 let (project, rights) = rest.split_once(':').map_or((rest, None), |(project, rights)| (project, Some(rights)));
-                let rights = rights.map(|rights| Rights::parse(rights).ok_or_else(|| invalid("principal", other))).transpose()?;
+                let rights = rights.map(|rights| Permissions::parse(rights).ok_or_else(|| invalid("principal", other))).transpose()?;
                 Ok(Principal::Deploy(projects::named(project)?, rights))
             }
             _ => Err(invalid("principal", other)),
@@ -274,8 +274,9 @@ pub fn member(number: u64) -> Option<MemberId> {
 
 /// # Errors
 /// `invalid`: an id cannot be parsed.
-pub fn peers(wire: Vec<v1::PeerAddress>) -> Result<Vec<Peer>, Status> {
-    let parse = |peer: v1::PeerAddress| Ok(Peer { node: node_id(&peer.node)?, address: peer.address, public_key: peer.public_key });
+pub fn peers(wire: Vec<v1::PeerAddress>) -> Result<Vec<ManagerContact>, Status> {
+    let parse =
+        |peer: v1::PeerAddress| Ok(ManagerContact { node: node_id(&peer.node)?, address: peer.address, public_key: peer.public_key });
     wire.into_iter().take(limits::MANAGERS_MAX * 2).map(parse).collect()
 }
 
@@ -329,8 +330,8 @@ fn role(text: &str) -> Result<Role, Status> {
     [Role::Manager, Role::Worker].into_iter().find(|role| role.as_str() == text).ok_or_else(|| invalid("role", text))
 }
 
-fn stage(text: &str) -> Result<Stage, Status> {
-    [Stage::Introduced, Stage::Certifying, Stage::Showing]
+fn stage(text: &str) -> Result<RotationStage, Status> {
+    [RotationStage::Introduced, RotationStage::Certifying, RotationStage::Showing]
         .into_iter()
         .find(|stage| stage.as_str() == text)
         .ok_or_else(|| invalid("from", text))
@@ -371,7 +372,7 @@ mod tests {
     #[test]
     fn a_follower_forwards_the_caller_unchanged() {
         let deploys = [("", None), ("blog", None), ("", Some("")), ("blog", Some("run,node"))]
-            .map(|(name, rights)| Principal::Deploy(projects::named(name).expect("a valid name"), rights.and_then(Rights::parse)));
+            .map(|(name, rights)| Principal::Deploy(projects::named(name).expect("a valid name"), rights.and_then(Permissions::parse)));
         for known in [Principal::Admin, Principal::Joiner, Principal::Reader, Principal::Node(NodeId(0xabc))].into_iter().chain(deploys) {
             assert_eq!(principal(&to_proto::principal(&known)).expect("a message of this release is valid"), known);
         }

@@ -4,7 +4,7 @@
 
 use super::coded;
 use crate::v1;
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ pub fn leader(status: &v1::Status) -> Value {
 
 /// Returns the value that a script gets from `cluster.services()`. It lists only the services of the script's project, and their names have
 /// no project prefix.
-pub fn services_of(status: &v1::Status, project: &Project) -> Vec<Value> {
+pub fn services_of(status: &v1::Status, project: &ProjectName) -> Vec<Value> {
     let own = status.services.iter().filter(|service| project.owns(&service.name));
     let shortened = |service: &v1::Service| {
         let short = project.short_name(&service.name).into_owned();
@@ -160,7 +160,7 @@ pub fn image(image: &v1::PushedImage) -> Value {
 pub fn service(service: &v1::Service) -> Value {
     json!({
         "name": service.name,
-        "project": Project::of(&service.name).to_string(),
+        "project": ProjectName::of(&service.name).to_string(),
         "desired": service.desired,
         "running": service.running,
         "asleep": service.asleep,
@@ -233,7 +233,7 @@ mod tests {
         };
         let status = v1::Status { services: vec![service("web"), service("blog/web")], ..Default::default() };
         for (name, shown) in [("web", "/"), ("blog/web", "blog")] {
-            let services = services_of(&status, &Project::of(name));
+            let services = services_of(&status, &ProjectName::of(name));
             let [only] = services.as_slice() else { panic!("{services:?}") };
             assert_eq!((&only["name"], &only["project"]), (&json!("web"), &json!(shown)));
             assert_eq!((&only["tasks"][0]["id"], &only["tasks"][0]["service"]), (&json!("web.3"), &json!("web")));

@@ -7,24 +7,24 @@ use disco_model::{
     cluster::admin::PublicKey,
     command::{Command, ProjectChange},
     projects::{
-        change::{LinkTarget, Run},
-        project::Project,
+        change::{LinkTarget, RunRequest},
+        project::ProjectName,
         secret::SecretValue,
-        version::{Draft, PlanOf, StackSecret, VersionView},
+        version::{PlanSubject, StackSecret, VersionDraft, VersionView},
     },
-    query::{Op, ProjectView, Query, Request, SecretView},
+    query::{ProjectView, Query, Request, SecretView, WriteOp},
 };
 use tonic::Status;
 
 /// # Errors
 /// `invalid`: the text is not a valid project name.
-pub fn named(text: &str) -> Result<Project, Status> {
-    Project::parse(text).ok_or_else(|| invalid("project", text))
+pub fn named(text: &str) -> Result<ProjectName, Status> {
+    ProjectName::parse(text).ok_or_else(|| invalid("project", text))
 }
 
 /// # Errors
 /// `invalid`, naming the field.
-pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
+pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
     use v1::project_write::Change as Wire;
     let project = named(&write.project)?;
     let change = match write.change.ok_or_else(|| invalid("change", "missing"))? {
@@ -32,7 +32,7 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
         Wire::KvDelete(delete) => ProjectChange::KvDelete(delete.key),
         Wire::ModulesPut(put) => ProjectChange::ModulesPut(put.files.into_iter().collect()),
         Wire::ModulesRollback(v1::ModulesRollback {}) => ProjectChange::ModulesRollback,
-        Wire::Apply(apply) => return Ok(Op::Apply { project, draft: Box::new(draft(apply)?) }),
+        Wire::Apply(apply) => return Ok(WriteOp::Apply { project, draft: Box::new(draft(apply)?) }),
         Wire::ReturnTo(to) => ProjectChange::ReturnTo(to.version),
         Wire::Deploy(change) => super::deploys::change(change)?,
         Wire::ServicesStop(services) => ProjectChange::ServicesStop(services.names),
@@ -42,13 +42,17 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
         Wire::Run(v1::RunTask { service, spec, secrets, has_ports }) => {
             let spec = codec::decode(&spec).map_err(|_| invalid("spec", "unreadable"))?;
             let secrets = secrets.into_iter().map(|one| (one.name, SecretValue::new(one.value))).collect();
-            return Ok(Op::Run { project, run: Box::new(Run { service, spec, secrets: Default::default(), has_ports }), secrets });
+            return Ok(WriteOp::Run {
+                project,
+                run: Box::new(RunRequest { service, spec, secrets: Default::default(), has_ports }),
+                secrets,
+            });
         }
         Wire::PortsRetry(_) => ProjectChange::PortsRetry,
         Wire::Remove(v1::ProjectRemove {}) => ProjectChange::Remove,
-        Wire::SecretSet(set) => return Ok(Op::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),
+        Wire::SecretSet(set) => return Ok(WriteOp::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),
         Wire::SecretsSet(set) => {
-            return Ok(Op::SecretsSet {
+            return Ok(WriteOp::SecretsSet {
                 project,
                 values: set.secrets.into_iter().map(|one| (one.name, SecretValue::new(one.value))).collect(),
             });
@@ -59,15 +63,15 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
             ProjectChange::Links { service: change.service, links: change.links.into_iter().map(link).collect::<Result<_, _>>()? }
         }
     };
-    Ok(Op::Command(Command::Project { project, change }))
+    Ok(WriteOp::Command(Command::Project { project, change }))
 }
 
-fn draft(v1::Apply { files, secrets, images, commit, commit_author, commit_subject, sender }: v1::Apply) -> Result<Draft, Status> {
+fn draft(v1::Apply { files, secrets, images, commit, commit_author, commit_subject, sender }: v1::Apply) -> Result<VersionDraft, Status> {
     let secret = |v1::StackSecret { name, stack, value }| (name, StackSecret { stack, value: SecretValue::new(value) });
     let image = |(name, digest): (String, String)| Ok((name, digest.parse().map_err(|_| invalid("images", &digest))?));
     let images = images.into_iter().map(image).collect::<Result<_, Status>>()?;
     let (secrets, sender) = (secrets.into_iter().map(secret).collect(), (!sender.is_empty()).then_some(PublicKey(sender)));
-    Ok(Draft { files: files.into_iter().collect(), secrets, images, commit, commit_author, commit_subject, sender })
+    Ok(VersionDraft { files: files.into_iter().collect(), secrets, images, commit, commit_author, commit_subject, sender })
 }
 
 /// # Errors
@@ -75,8 +79,8 @@ fn draft(v1::Apply { files, secrets, images, commit, commit_author, commit_subje
 pub fn plan(v1::PlanRequest { files, rollback, project, secrets, version }: v1::PlanRequest) -> Result<Request, Status> {
     let of = match rollback {
         true if !files.is_empty() => return Err(refuse("invalid", "`rollback` cannot be used together with `files`")),
-        true => PlanOf::Rollback(version),
-        false => PlanOf::Draft(draft(v1::Apply { files, secrets, ..Default::default() })?),
+        true => PlanSubject::Rollback(version),
+        false => PlanSubject::Draft(draft(v1::Apply { files, secrets, ..Default::default() })?),
     };
     Ok(Request::Plan { project: named(&project)?, of })
 }

@@ -1,11 +1,11 @@
 //! How a node reports a refusal: a gRPC status, a message for the user, and a stable, machine-readable code in the `disco-code` metadata.
-//! Names and limits (`Reason`) are in the details of the status.
+//! Names and limits (`RefusalReason`) are in the details of the status.
 
 use crate::{compat, v1};
 use disco_model::{
-    base::{codes::Coded, ids::NodeId},
+    base::{codes::CodeWithFields, ids::NodeId},
     query::Answer,
-    refusal::{CODES, Reason},
+    refusal::{CODES, RefusalReason},
 };
 use prost::Message as _;
 use tonic::{
@@ -22,7 +22,7 @@ pub fn refuse(code: &'static str, why: impl Into<String>) -> Status {
 }
 
 /// Builds a refusal with names or limits.
-pub fn because(reason: &Reason) -> Status {
+pub fn because(reason: &RefusalReason) -> Status {
     with_details(reason.refusal_code(), reason.to_string(), v1::Coded::from(reason.coded()).encode_to_vec())
 }
 
@@ -34,14 +34,14 @@ fn with_details(code: &'static str, why: String, details: Vec<u8>) -> Status {
 }
 
 /// The names and limits of a refusal, if it has any.
-pub fn reason_of(status: &Status) -> Option<Coded> {
-    v1::Coded::decode(status.details()).ok().filter(|coded| !coded.code.is_empty()).map(|coded| Coded::from(&coded))
+pub fn reason_of(status: &Status) -> Option<CodeWithFields> {
+    v1::Coded::decode(status.details()).ok().filter(|coded| !coded.code.is_empty()).map(|coded| CodeWithFields::from(&coded))
 }
 
 /// Builds the refusal for a request field that has an invalid value. The message names the field and the value.
 pub fn invalid(field: &str, value: &str) -> Status {
     let shown: String = value.chars().take(64).collect();
-    because(&Reason::BadField { field: field.into(), value: shown })
+    because(&RefusalReason::BadField { field: field.into(), value: shown })
 }
 
 /// Builds the refusal to send when the replica's answer does not match the request. Only a bug can cause such an answer.
@@ -51,13 +51,13 @@ pub fn wrong_reply() -> Status {
 
 /// Builds the refusal that a node returns until it has joined or created a cluster.
 pub fn unformed(node: NodeId) -> Status {
-    because(&Reason::Unformed { node: node.to_string() })
+    because(&RefusalReason::Unformed { node: node.to_string() })
 }
 
 /// Reads the node's id from a refusal that `unformed` built.
 pub fn unformed_id(status: &Status) -> Option<NodeId> {
     let Some(coded) = reason_of(status) else { return compat::unformed_id(status.message()) };
-    if let Reason::Unformed { node } = Reason::read(&coded)? { node.parse().ok() } else { None }
+    if let RefusalReason::Unformed { node } = RefusalReason::read(&coded)? { node.parse().ok() } else { None }
 }
 
 /// Returns the `disco-code` of a status. The result is empty if the status has no such code. In that case, the status comes from the

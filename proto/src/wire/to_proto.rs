@@ -8,31 +8,31 @@ use disco_model::{
         ids::{ClusterId, MemberId, NodeId},
     },
     cluster::{
-        authority::Authorities,
+        authority::TrustedCas,
         node::{NodeRecord, NodeState, Role, TaskUsers, UNREACHABLE},
     },
     event::Event,
     machines::instance::InstanceRecord,
     network::{certificate::CertificateView, open_port, open_port::OpenPort, public::PublicName},
     projects::plan_line::PlannedChange,
-    query::{Peer, Plan, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
+    query::{ApplyPlan, ManagerContact, NodeReport, Principal, QueryResult, RecoverView, ServiceView, StatusView, WriteResult, WrongClock},
     services::{
         container::Image,
         image::ImageView,
         migration::migration_name,
-        runner::{OldProcess, WhyOld},
-        schedule::{Run, Schedule},
+        runner::{OldProcess, OldProcessCause},
+        schedule::{Schedule, ScheduledRun},
         service::{ServiceSpec, single_of},
         service_record::Rollout,
         sleep::ASLEEP,
-        task::{Exit, Orders, TaskRecord, TaskState},
+        task::{NodeOrders, ProcessExit, TaskRecord, TaskState},
     },
     volumes::{
         copies::{MoveStep, Repository},
         copy_progress::CopyProgress,
         disk::DiskRecord,
         local_files::WantedFiles,
-        volume::{GivenUpVolume, LeftCopies, VolumeRecord, VolumeView},
+        volume::{OrphanedCopies, TrashedVolume, VolumeRecord, VolumeView},
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,34 +50,34 @@ pub fn principal(principal: &Principal) -> String {
     }
 }
 
-pub fn write_reply(index: u64, result: Written) -> v1::WriteReply {
+pub fn write_reply(index: u64, result: WriteResult) -> v1::WriteReply {
     use v1::write_reply::Result as Wire;
     let result = match result {
-        Written::Done => None,
-        Written::TokenCreated { id, token } => Some(Wire::TokenCreated(v1::TokenCreated { id, token })),
-        Written::Existed(existed) => Some(Wire::Existed(v1::Existed { existed })),
-        Written::AdminIssued { name, stamp_ms } => Some(Wire::AdminIssued(v1::AdminIssued { name, stamp_ms })),
+        WriteResult::Done => None,
+        WriteResult::TokenCreated { id, token } => Some(Wire::TokenCreated(v1::TokenCreated { id, token })),
+        WriteResult::Existed(existed) => Some(Wire::Existed(v1::Existed { existed })),
+        WriteResult::AdminIssued { name, stamp_ms } => Some(Wire::AdminIssued(v1::AdminIssued { name, stamp_ms })),
     };
     v1::WriteReply { index, result }
 }
 
-pub fn read_reply(index: u64, view: View) -> v1::ReadReply {
+pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
     use v1::read_reply::Result as Wire;
     let result = match view {
-        View::Status(view) => Wire::Status(status(*view)),
-        View::Kv { value, version } => Wire::KvValue(v1::KvValue { value, version }),
-        View::KvPage { entries, more } => {
+        QueryResult::Status(view) => Wire::Status(status(*view)),
+        QueryResult::Kv { value, version } => Wire::KvValue(v1::KvValue { value, version }),
+        QueryResult::KvPage { entries, more } => {
             let entries = entries.into_iter().map(|(key, value, version)| v1::KvEntry { key, value, version }).collect();
             Wire::KvPage(v1::KvPage { entries, more })
         }
-        View::Tokens(records) => Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() }),
-        View::Admins(admins) => Wire::Admins(admins::listing(admins)),
-        View::Containers(all) => Wire::Containers(disco_model::base::codec::encode(&all)),
-        View::History(versions) => Wire::History(projects::history(versions)),
-        View::Deploy(view) => Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default()),
-        View::Secrets(secrets) => Wire::Secrets(projects::secrets(secrets)),
-        View::Events(events) => Wire::Events(v1::Events { events: events.into_iter().map(event).collect() }),
-        View::Member(view) => Wire::Member(v1::Member {
+        QueryResult::Tokens(records) => Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() }),
+        QueryResult::Admins(admins) => Wire::Admins(admins::listing(admins)),
+        QueryResult::Containers(all) => Wire::Containers(disco_model::base::codec::encode(&all)),
+        QueryResult::History(versions) => Wire::History(projects::history(versions)),
+        QueryResult::Deploy(view) => Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default()),
+        QueryResult::Secrets(secrets) => Wire::Secrets(projects::secrets(secrets)),
+        QueryResult::Events(events) => Wire::Events(v1::Events { events: events.into_iter().map(event).collect() }),
+        QueryResult::Member(view) => Wire::Member(v1::Member {
             member: view.member,
             term: view.term,
             commit: view.commit,
@@ -95,10 +95,10 @@ pub fn read_reply(index: u64, view: View) -> v1::ReadReply {
 pub fn report_reply(
     leader: NodeId,
     address: String,
-    managers: Vec<Peer>,
+    managers: Vec<ManagerContact>,
     removed: Vec<NodeId>,
-    orders: &Orders,
-    authorities: &Authorities,
+    orders: &NodeOrders,
+    authorities: &TrustedCas,
     leave_seat: Option<MemberId>,
 ) -> v1::ReportReply {
     v1::ReportReply {
@@ -114,7 +114,7 @@ pub fn report_reply(
     }
 }
 
-pub fn report(report: &Report) -> v1::ReportRequest {
+pub fn report(report: &NodeReport) -> v1::ReportRequest {
     v1::ReportRequest {
         node: report.node.to_string(),
         boot: report.boot,
@@ -152,14 +152,14 @@ pub fn report(report: &Report) -> v1::ReportRequest {
 
 pub fn old_processes(all: &[OldProcess]) -> Vec<v1::OldProcess> {
     let out = |old: &OldProcess| {
-        let why = if let WhyOld::Failed(why) = &old.why { why.clone() } else { String::new() };
+        let why = if let OldProcessCause::Failed(why) = &old.why { why.clone() } else { String::new() };
         v1::OldProcess { role: old.role.name().into(), pid: old.pid, code: old.why.code().into(), why }
     };
     all.iter().map(out).collect()
 }
 
-pub fn peers(peers: Vec<Peer>) -> Vec<v1::PeerAddress> {
-    let out = |peer: Peer| v1::PeerAddress { node: peer.node.to_string(), address: peer.address, public_key: peer.public_key };
+pub fn peers(peers: Vec<ManagerContact>) -> Vec<v1::PeerAddress> {
+    let out = |peer: ManagerContact| v1::PeerAddress { node: peer.node.to_string(), address: peer.address, public_key: peer.public_key };
     peers.into_iter().map(out).collect()
 }
 
@@ -246,7 +246,7 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
     }
 }
 
-fn left_copies(left: LeftCopies, cluster: ClusterId) -> v1::Volume {
+fn left_copies(left: OrphanedCopies, cluster: ClusterId) -> v1::Volume {
     let copies = left.copies.into_iter().map(|one| copies(one, cluster)).collect();
     v1::Volume { name: left.name, copies, deleted_ms: left.deleted_ms, ..Default::default() }
 }
@@ -285,7 +285,7 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
     }
 }
 
-fn given_up_volume(volume: GivenUpVolume) -> v1::Volume {
+fn given_up_volume(volume: TrashedVolume) -> v1::Volume {
     let deleted_ms = volume.deleted_ms().unwrap_or_default();
     let VolumeRecord { node, made_ms, number, .. } = volume.record;
     v1::Volume {
@@ -371,7 +371,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         roll: roll.into(),
         roll_problem,
         unplaced,
-        stopped: record.halt.is_some_and(|halt| halt != disco_model::services::halt::Halt::Starting),
+        stopped: record.halt.is_some_and(|halt| halt != disco_model::services::halt::ManualStop::Starting),
         of_compose: record.spec().is_of_compose(),
         own_data: match &record.spec().container {
             Some(container) if container.image_volumes.is_none() => vec!["a VOLUME of its image".into()],
@@ -387,7 +387,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
     }
 }
 
-fn run(service: &str, run: &Run) -> v1::Run {
+fn run(service: &str, run: &ScheduledRun) -> v1::Run {
     let (ended_ms, failure) = run.ended.as_ref().map_or((0, None), |end| (end.at_ms, end.failure.clone()));
     v1::Run { task: format!("{service}.{}", run.task.0), due_ms: run.due_ms, ended_ms, failure: failure.unwrap_or_default() }
 }
@@ -401,9 +401,9 @@ fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMa
     let place = places.get(&record.node);
     let host = place.and_then(|(_, address)| address.rsplit_once(':'));
     let (exit_code, exit_signal) = match record.seen.exit {
-        Some(Exit::Code(code)) => (Some(code), None),
-        Some(Exit::Signal(signal)) => (None, Some(signal)),
-        Some(Exit::Unknown) | None => (None, None),
+        Some(ProcessExit::Code(code)) => (Some(code), None),
+        Some(ProcessExit::Signal(signal)) => (None, Some(signal)),
+        Some(ProcessExit::Unknown) | None => (None, None),
     };
     let declared = specs.get(&record.version).into_iter().flat_map(|spec| &spec.ports);
     let shown = declared.filter(|port| port.public == record.seen.ports.get(&port.port).copied());
@@ -436,8 +436,8 @@ fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMa
 }
 
 /// The caller has turned `users` into `changes`.
-pub fn plan_reply(plan: Plan) -> v1::PlanReply {
-    let Plan {
+pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
+    let ApplyPlan {
         changes,
         users: _,
         error,

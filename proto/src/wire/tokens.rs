@@ -6,12 +6,12 @@ use disco_model::{
         node::Role,
         token::{TokenRecord, read_labels, write_labels},
     },
-    query::Op,
+    query::WriteOp,
 };
 
-pub fn create(role: Role, create: &v1::TokenCreate) -> Op {
+pub fn create(role: Role, create: &v1::TokenCreate) -> WriteOp {
     let labels = (!create.any_labels).then(|| read_labels(&create.labels));
-    Op::TokenCreate { role, ttl_ms: create.ttl_ms, uses: create.uses, labels }
+    WriteOp::TokenCreate { role, ttl_ms: create.ttl_ms, uses: create.uses, labels }
 }
 
 /// Describes a token. The result does not include the token's secret, because the cluster does not store it.

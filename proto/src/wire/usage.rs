@@ -2,7 +2,7 @@
 
 use super::traffic::{Counts, Traffic};
 use crate::v1;
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -10,32 +10,32 @@ use std::{
 };
 
 /// The values of the usage counters at one point in time.
-pub struct Times {
+pub struct UsageSample {
     pub at: Instant,
     /// Processor time in microseconds, keyed by node id or task name.
     busy_us: BTreeMap<String, u64>,
     pub requests: Counts,
 }
 
-impl Times {
-    pub fn of(reply: &v1::UsageReply) -> Times {
+impl UsageSample {
+    pub fn of(reply: &v1::UsageReply) -> UsageSample {
         // Leave out nodes that do not answer now. Otherwise their counters would be stored as 0, and once such a node answered again, its
         // total processor time would be attributed to a single interval.
         let nodes = reply.nodes.iter().filter(|node| node.answered).map(|node| (node.node.clone(), node.busy_us));
         let tasks = reply.nodes.iter().flat_map(|node| node.tasks.iter().map(|task| (task.task.clone(), task.busy_us)));
-        Times { at: Instant::now(), busy_us: nodes.chain(tasks).collect(), requests: Counts::of(reply) }
+        UsageSample { at: Instant::now(), busy_us: nodes.chain(tasks).collect(), requests: Counts::of(reply) }
     }
 
     /// How much of one processor the node or task has used since `before`, in percent. `None`: one of the two measurements lacks that node
     /// or task.
-    pub fn percent(&self, before: &Times, name: &str) -> Option<u64> {
+    pub fn percent(&self, before: &UsageSample, name: &str) -> Option<u64> {
         let used = self.busy_us.get(name)?.saturating_sub(*before.busy_us.get(name)?);
         let passed = self.at.duration_since(before.at).as_micros().max(1);
         Some((u128::from(used) * 100 / passed) as u64)
     }
 }
 
-pub fn to_json(reply: &v1::UsageReply, now: &Times, before: &Times) -> Value {
+pub fn to_json(reply: &v1::UsageReply, now: &UsageSample, before: &UsageSample) -> Value {
     let tasks = |node: &v1::NodeUsage| {
         let one = |task: &v1::TaskUsage| json!({ "id": task.task, "cpu_percent": now.percent(before, &task.task), "memory": task.memory });
         node.tasks.iter().map(one).collect::<Vec<_>>()
@@ -58,7 +58,7 @@ pub fn to_json(reply: &v1::UsageReply, now: &Times, before: &Times) -> Value {
 ///
 /// # Errors
 /// Those of `ask`.
-pub async fn of_project<E>(project: &Project, mut ask: impl AsyncFnMut() -> Result<v1::UsageReply, E>) -> Result<Value, E> {
+pub async fn of_project<E>(project: &ProjectName, mut ask: impl AsyncFnMut() -> Result<v1::UsageReply, E>) -> Result<Value, E> {
     let shorten = |name: &mut String| project.owns(name).then(|| *name = project.short_name(name).into_owned()).is_some();
     let own = |mut reply: v1::UsageReply| {
         for node in &mut reply.nodes {
@@ -67,8 +67,8 @@ pub async fn of_project<E>(project: &Project, mut ask: impl AsyncFnMut() -> Resu
         }
         reply
     };
-    let before = Times::of(&own(ask().await?));
+    let before = UsageSample::of(&own(ask().await?));
     async_io::Timer::after(Duration::from_secs(1)).await;
     let reply = own(ask().await?);
-    Ok(to_json(&reply, &Times::of(&reply), &before))
+    Ok(to_json(&reply, &UsageSample::of(&reply), &before))
 }

@@ -7,7 +7,7 @@ use super::{
     Credentials, CredentialsError, Source, command,
     environment::Environment,
     imds::Imds,
-    profile::{Profile, Way, boto_file},
+    profile::{CredentialsOrigin, Profile, boto_file},
 };
 use crate::{Clock, unreachable::is_unreachable};
 use std::{
@@ -69,7 +69,7 @@ impl Chain {
     }
 
     /// The order is that of botocore's `create_credential_resolver`. `None`: only the machine's role is left.
-    fn way(&self) -> Result<Option<Way>, CredentialsError> {
+    fn way(&self) -> Result<Option<CredentialsOrigin>, CredentialsError> {
         let is_set = |name: &&str| self.environment.value(name).is_some();
         // A mistyped profile must not lead to the account of other keys.
         if self.named_profile().is_some() {
@@ -77,14 +77,14 @@ impl Chain {
         }
         if self.profile.is_none() {
             if let Some(found) = self.variables()? {
-                return Ok(Some(Way::Keys(found)));
+                return Ok(Some(CredentialsOrigin::Keys(found)));
             }
             if let Some(name) = Some("AWS_WEB_IDENTITY_TOKEN_FILE").filter(is_set) {
-                return Ok(Some(Way::Command(name.to_owned())));
+                return Ok(Some(CredentialsOrigin::Command(name.to_owned())));
             }
         }
         let later = || AFTER_PROFILE.into_iter().find(is_set).or_else(|| boto_file(&self.environment));
-        Ok(self.read_profile()?.way(self.profile_name())?.or_else(|| Some(Way::Command(later()?.to_owned()))))
+        Ok(self.read_profile()?.way(self.profile_name())?.or_else(|| Some(CredentialsOrigin::Command(later()?.to_owned()))))
     }
 
     fn variables(&self) -> Result<Option<Credentials>, CredentialsError> {
@@ -104,8 +104,8 @@ impl Chain {
 impl Source for Chain {
     fn credentials(&self) -> Result<Credentials, CredentialsError> {
         match self.way()? {
-            Some(Way::Keys(found)) => return Ok(found),
-            Some(Way::Command(setting)) => {
+            Some(CredentialsOrigin::Keys(found)) => return Ok(found),
+            Some(CredentialsOrigin::Command(setting)) => {
                 let reuse_until = (!self.was_asked.swap(true, Ordering::Relaxed)).then(|| self.clock.now() + REUSED_FOR);
                 return command::credentials(&self.environment, self.profile.as_deref(), &setting, reuse_until);
             }

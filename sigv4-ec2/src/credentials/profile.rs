@@ -27,7 +27,7 @@ pub(super) struct Profile {
 }
 
 /// Where credentials come from.
-pub(super) enum Way {
+pub(super) enum CredentialsOrigin {
     Keys(Credentials),
     /// From the `aws` command, because of this setting.
     Command(String),
@@ -55,14 +55,14 @@ impl Profile {
     }
 
     /// `None` if the profile says nothing about credentials.
-    pub(super) fn way(&self, name: &str) -> Result<Option<Way>, CredentialsError> {
+    pub(super) fn way(&self, name: &str) -> Result<Option<CredentialsOrigin>, CredentialsError> {
         let of = |key: &str| format!("{key} of profile `{name}`");
-        let command = |keys: &[&str]| keys.iter().find(|key| self.value(key).is_some()).map(|key| Ok(Way::Command(of(key))));
+        let command = |keys: &[&str]| keys.iter().find(|key| self.value(key).is_some()).map(|key| Ok(CredentialsOrigin::Command(of(key))));
         let keys = |values: &Values| {
             let token = value(values, "aws_security_token").or_else(|| value(values, "aws_session_token"));
             let key = value(values, "aws_access_key_id")?;
             Some(match value(values, "aws_secret_access_key") {
-                Some(secret) => Ok(Way::Keys(Credentials::new(key, secret, token.map(str::to_owned)))),
+                Some(secret) => Ok(CredentialsOrigin::Keys(Credentials::new(key, secret, token.map(str::to_owned)))),
                 None => Err(CredentialsError::Half { set: of("aws_access_key_id"), missing: of("aws_secret_access_key") }),
             })
         };

@@ -4,11 +4,11 @@ use super::{
     attributes::{PRIVATE, enter, finish, finish_link, is_untouched, kind, look, open},
     content,
     list::{Entry, Reader},
-    plan::{Lost, is_lost},
+    plan::{UnreadableCallback, is_lost},
     prune::remove,
 };
 use crate::{
-    Error, Restored,
+    Error, RestoreSummary,
     format::{Id, NodeKind},
     repository::{Repository, damaged},
 };
@@ -27,9 +27,9 @@ pub(super) fn write(
     repository: &mut Repository<'_>,
     top: BorrowedFd<'_>,
     mut list: Reader,
-    lost: &mut Option<Lost<'_>>,
-) -> Result<Restored, Error> {
-    let (about, restored) = (list.top()?, Restored { files: 0, bytes: 0, without_owner: 0 });
+    lost: &mut Option<UnreadableCallback<'_>>,
+) -> Result<RestoreSummary, Error> {
+    let (about, restored) = (list.top()?, RestoreSummary { files: 0, bytes: 0, without_owner: 0 });
     let mut files = Files { repository, top, list, lost, claimed: HashSet::new(), zeros: HashSet::new(), restored };
     files.folder(top, &about, Path::new(""))?;
     Ok(files.restored)
@@ -39,11 +39,11 @@ struct Files<'a, 'p, 'l> {
     repository: &'a mut Repository<'p>,
     top: BorrowedFd<'a>,
     list: Reader,
-    lost: &'a mut Option<Lost<'l>>,
+    lost: &'a mut Option<UnreadableCallback<'l>>,
     /// The inodes with several names that a file of the list has taken. Their other names may now be files of their own.
     claimed: HashSet<u64>,
     zeros: HashSet<Id>,
-    restored: Restored,
+    restored: RestoreSummary,
 }
 
 impl Files<'_, '_, '_> {

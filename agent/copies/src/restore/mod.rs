@@ -17,7 +17,7 @@ mod plan;
 mod prune;
 
 use crate::{
-    Error, Place, Restored, Secret,
+    Error, RepositorySecret, RepositoryStorage, RestoreSummary,
     format::{Id, Node, NodeKind, SnapshotFile},
     repository::Repository,
 };
@@ -33,9 +33,9 @@ use std::{
     path::Path,
 };
 
-/// A folder that is being restored. Nothing but [`Unfinished::catch_up`] may change it.
+/// A folder that is being restored. Nothing but [`UnfinishedRestore::catch_up`] may change it.
 #[derive(Clone, Copy, Debug)]
-pub struct Unfinished<'a> {
+pub struct UnfinishedRestore<'a> {
     /// The folder with the data. It need not exist.
     pub data: &'a Path,
     /// An existing folder outside of `data`, for the list of what `data` contains. It may be on another file system.
@@ -44,7 +44,7 @@ pub struct Unfinished<'a> {
     pub room: u64,
 }
 
-impl Unfinished<'_> {
+impl UnfinishedRestore<'_> {
     /// The id of the snapshot that the folder has, whole and on the disk. The time does not depend on the data.
     pub fn snapshot(&self) -> Option<String> {
         Lists(self.notes).reached().filter(|_| self.data.exists())
@@ -63,11 +63,11 @@ impl Unfinished<'_> {
     /// `lost`, damage is an error only if the list of the top folder cannot be read.
     pub fn catch_up(
         &self,
-        place: &mut dyn Place,
-        secret: &Secret,
+        place: &mut dyn RepositoryStorage,
+        secret: &RepositorySecret,
         (snapshot, folder): (&str, &str),
-        lost: Option<plan::Lost<'_>>,
-    ) -> Result<Restored, Error> {
+        lost: Option<plan::UnreadableCallback<'_>>,
+    ) -> Result<RestoreSummary, Error> {
         let mut repository = Repository::without_config(place, secret);
         let snapshot = if snapshot == "latest" { latest(&mut repository)?.to_string() } else { snapshot.to_owned() };
         let tree = repository.snapshot(&snapshot)?.tree;
@@ -88,8 +88,8 @@ impl Unfinished<'_> {
         repository: &mut Repository<'_>,
         tree: &Id,
         (snapshot, folder): (&str, &str),
-        mut lost: Option<plan::Lost<'_>>,
-    ) -> Result<Restored, Error> {
+        mut lost: Option<plan::UnreadableCallback<'_>>,
+    ) -> Result<RestoreSummary, Error> {
         let failed = |source| Error::File { action: "restore", path: self.data.to_owned(), source };
         let missing = || Error::Missing(format!("folder `{folder}` in snapshot {snapshot}"));
         let top = top(repository, tree, folder)?.ok_or_else(missing)?;
@@ -121,7 +121,13 @@ impl Unfinished<'_> {
 ///
 /// # Errors
 /// After an error, `into` is unchanged. The exception is a failure of the last step, which syncs the parent folder.
-pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &str, into: &Path) -> Result<Restored, Error> {
+pub fn restore(
+    place: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
+    snapshot: &str,
+    folder: &str,
+    into: &Path,
+) -> Result<RestoreSummary, Error> {
     let failed = |source: io::Error| Error::File { action: "restore", path: into.to_owned(), source };
     if fs::read_dir(into).is_ok_and(|mut files| files.next().is_some()) {
         return Err(failed(ErrorKind::DirectoryNotEmpty.into()));
@@ -130,7 +136,7 @@ pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &
     let temporary = || tempfile::Builder::new().prefix(".restore-").tempdir_in(beside).map_err(failed);
     let (data, notes) = (temporary()?, temporary()?);
     let disk = statvfs(beside).map_err(|error| failed(error.into()))?;
-    let unfinished = Unfinished { data: data.path(), notes: notes.path(), room: disk.f_bavail.saturating_mul(disk.f_frsize) };
+    let unfinished = UnfinishedRestore { data: data.path(), notes: notes.path(), room: disk.f_bavail.saturating_mul(disk.f_frsize) };
     let restored = unfinished.catch_up(place, secret, (snapshot, folder), None)?;
     // The rename fails if `into` is not empty.
     fs::rename(data.path(), into).map_err(failed)?;

@@ -19,7 +19,7 @@ use std::{
 };
 
 /// Gets the path of each file or folder that cannot be read.
-pub(super) type Lost<'a> = &'a mut dyn FnMut(&Path) -> io::Result<()>;
+pub(super) type UnreadableCallback<'a> = &'a mut dyn FnMut(&Path) -> io::Result<()>;
 
 /// Returns the list, and an upper bound for the bytes that its unmarked parts take on a disk.
 pub(super) fn plan(
@@ -27,7 +27,7 @@ pub(super) fn plan(
     top: Node,
     mut earlier: Option<Reader>,
     list: Writer,
-    lost: &mut Option<Lost<'_>>,
+    lost: &mut Option<UnreadableCallback<'_>>,
 ) -> Result<(List, u64), Error> {
     let old = earlier.as_mut().map(Reader::top).transpose()?;
     let mut plan = Plan { repository, earlier, list, lost, path: PathBuf::new(), firsts: BTreeMap::new(), unmarked: 0 };
@@ -36,7 +36,7 @@ pub(super) fn plan(
 }
 
 /// Passes damage on to `lost`, if there is one. Returns whether it did.
-pub(super) fn is_lost(result: Result<(), Error>, lost: &mut Option<Lost<'_>>, path: &Path) -> Result<bool, Error> {
+pub(super) fn is_lost(result: Result<(), Error>, lost: &mut Option<UnreadableCallback<'_>>, path: &Path) -> Result<bool, Error> {
     match (result, lost) {
         (Err(Error::Damaged { .. }), Some(lost)) => {
             lost(path).map(|()| true).map_err(|source| Error::File { action: "note the loss of", path: path.to_owned(), source })
@@ -49,7 +49,7 @@ struct Plan<'a, 'p, 'l> {
     repository: &'a mut Repository<'p>,
     earlier: Option<Reader>,
     list: Writer,
-    lost: &'a mut Option<Lost<'l>>,
+    lost: &'a mut Option<UnreadableCallback<'l>>,
     /// Of the current file, from the top folder.
     path: PathBuf,
     /// The first path of each file with several names, by its inode and device in the snapshot.

@@ -5,7 +5,7 @@ use crate::{
     files::{assert_same, describe, noise},
     folder, options, prepared, restic,
 };
-use disco_copies::{Error, Options, copy, restore};
+use disco_copies::{CopyOptions, Error, copy, restore};
 use std::{
     fs::{self, File},
     io,
@@ -57,7 +57,7 @@ fn random_changes_before_and_after_the_pause_are_told_apart() {
 fn a_full_disk_stops_a_copy_only_if_very_much_changes() {
     let around = folder();
     let (data, mut place) = prepared(around.path());
-    let full = Options { spool_bytes_max: 0, ..options(&around.path().join("nothing can be written here")) };
+    let full = CopyOptions { spool_bytes_max: 0, ..options(&around.path().join("nothing can be written here")) };
     let mut attempt = |bytes: Vec<u8>| {
         copy(&mut place, &SECRET, &[("data", &data)], &full, &mut |pause| match pause {
             // The files are too small to be cloned.

@@ -1,7 +1,7 @@
 //! Tests that a copy does not rely on files that the repository has lost, and that the rest of a damaged copy can be restored.
 
 use crate::{SECRET, copy_now, files::noise, folder, options, prepared, restic};
-use disco_copies::{Error, Folder, Options, Place, Unfinished, check, copy, create, restore};
+use disco_copies::{CopyOptions, Error, FolderStorage, RepositoryStorage, UnfinishedRestore, check, copy, create, restore};
 use std::{
     fs,
     os::unix::fs::FileExt,
@@ -9,7 +9,7 @@ use std::{
 };
 
 /// Copies the files `a`, `b` and `c`, of 100 kB each. Returns the repository, the snapshot, and the pack with the files' content.
-fn copied(around: &Path) -> (Folder, String, PathBuf) {
+fn copied(around: &Path) -> (FolderStorage, String, PathBuf) {
     let (data, mut place) = prepared(around);
     for (seed, name) in (1..).zip(["a", "b", "c"]) {
         fs::write(data.join(name), noise(seed, 100_000)).expect("a file");
@@ -41,7 +41,8 @@ fn any_other_lost_or_changed_file_is_damage_or_is_replaced() {
         let (mut place, snapshot, _) = copied(around.path());
         let name = if kind == "config" { kind.to_owned() } else { place.list(kind).expect("a list").remove(0).0 };
         if is_lost { place.delete(&name) } else { fs::write(place.0.join(&name), noise(1, 300)) }.expect("the disk works");
-        let (data, options) = (around.path().join("data"), Options { parent: Some(snapshot[..16].to_owned()), ..options(around.path()) });
+        let (data, options) =
+            (around.path().join("data"), CopyOptions { parent: Some(snapshot[..16].to_owned()), ..options(around.path()) });
         match create(&mut place, &SECRET).and_then(|()| copy(&mut place, &SECRET, &[("data", &data)], &options, &mut |_| Ok(()))) {
             Ok(_) if is_lost && matches!(kind, "config" | "keys") => drop(restic(&place.0, &["check", "--read-data"])),
             other => assert!(matches!(other, Err(Error::Damaged { .. })), "{name}, lost: {is_lost}: {other:?}"),
@@ -73,7 +74,7 @@ fn a_damaged_copy_gives_back_its_readable_files_and_names_the_others() {
         lost.push(path.to_owned());
         Ok(())
     };
-    let unfinished = Unfinished { data: &into, notes: around.path(), room: u64::MAX };
+    let unfinished = UnfinishedRestore { data: &into, notes: around.path(), room: u64::MAX };
     unfinished.catch_up(&mut place, &SECRET, (&snapshot, "data"), Some(&mut note)).expect("the file list is readable");
     assert_eq!(lost, [Path::new("b")]);
     assert!(["a", "b", "c"].map(|name| fs::read(into.join(name)).ok()) == [Some(noise(1, 100_000)), None, Some(noise(3, 100_000))]);

@@ -2,7 +2,7 @@
 //! be corrupt.
 
 use super::{SECRET, folder, options};
-use disco_copies::{Folder, copy, create, restore};
+use disco_copies::{FolderStorage, copy, create, restore};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
@@ -69,7 +69,7 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
     let around = folder();
     let (data, repository) = (around.path().join("data"), around.path().join("repository"));
     fs::create_dir(&data).and_then(|()| fs::create_dir(&repository)).expect("folders");
-    let mut place = Folder(repository);
+    let mut place = FolderStorage(repository);
     create(&mut place, &SECRET).expect("a repository");
     let mut writer = Writer::start(&data.join("base"));
 

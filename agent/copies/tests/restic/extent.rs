@@ -1,7 +1,7 @@
 //! Tests large folders, large files and long histories.
 
 use crate::{SECRET, copy_now, folder, options, prepared, restic};
-use disco_copies::{Folder, Options, Place, check, copy, create, restore};
+use disco_copies::{CopyOptions, FolderStorage, RepositoryStorage, check, copy, create, restore};
 use std::{
     fs::{self, File},
     io::{self, Read},
@@ -10,13 +10,13 @@ use std::{
 
 /// Counts requests. Like a real keeper, it deletes nothing.
 struct Counted {
-    folder: Folder,
+    folder: FolderStorage,
     requests: usize,
     /// Like a keeper with an older release, it lists no packs.
     is_old: bool,
 }
 
-impl Place for Counted {
+impl RepositoryStorage for Counted {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
         self.requests += 1;
         self.folder.put(name, length, content)
@@ -43,7 +43,7 @@ fn requests_do_not_grow_with_the_number_of_copies() {
         fs::write(data.join("file"), round.to_string()).expect("a file");
         place.requests = 0;
         create(&mut place, &SECRET).expect("it is there");
-        let options = Options { parent: made.last().cloned(), ..options(around.path()) };
+        let options = CopyOptions { parent: made.last().cloned(), ..options(around.path()) };
         made.push(copy(&mut place, &SECRET, &[("data", &data)], &options, &mut |_| Ok(())).expect("a copy").snapshot);
         assert!(place.requests <= 55, "copy {round} took {} requests", place.requests);
     }

@@ -9,7 +9,7 @@ mod files;
 mod pruning;
 mod reading;
 
-use disco_copies::{Error, Folder, Options, Place, Secret, check, copy, create, restore, snapshots};
+use disco_copies::{CopyOptions, Error, FolderStorage, RepositorySecret, RepositoryStorage, check, copy, create, restore, snapshots};
 use files::{add_socket, assert_same, is_root, make, noise};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::{
@@ -26,15 +26,15 @@ use std::{
 };
 use tempfile::TempDir;
 
-const SECRET: Secret = Secret([9; 32]);
+const SECRET: RepositorySecret = RepositorySecret([9; 32]);
 
 fn folder() -> TempDir {
     // Use a folder below `target/`, because /tmp may be an in-memory file system, on which sparse files are restored differently.
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder")
 }
 
-fn options(spool: &Path) -> Options {
-    Options {
+fn options(spool: &Path) -> CopyOptions {
+    CopyOptions {
         spool: spool.to_owned(),
         spool_bytes_max: 1 << 30,
         host: "n1".to_owned(),
@@ -55,14 +55,14 @@ fn restic(repository: &Path, args: &[&str]) -> String {
 }
 
 /// Makes the empty folder `data`, and a repository beside it.
-fn prepared(around: &Path) -> (std::path::PathBuf, Folder) {
-    let (data, mut place) = (around.join("data"), Folder(around.join("repository")));
+fn prepared(around: &Path) -> (std::path::PathBuf, FolderStorage) {
+    let (data, mut place) = (around.join("data"), FolderStorage(around.join("repository")));
     fs::create_dir(&data).and_then(|()| fs::create_dir(&place.0)).expect("folders");
     create(&mut place, &SECRET).expect("a repository");
     (data, place)
 }
 
-fn copy_now(place: &mut dyn Place, data: &Path, around: &Path) -> disco_copies::Copied {
+fn copy_now(place: &mut dyn RepositoryStorage, data: &Path, around: &Path) -> disco_copies::CopySummary {
     copy(place, &SECRET, &[("data", data)], &options(around), &mut |_| Ok(())).expect("a copy")
 }
 
@@ -72,7 +72,7 @@ fn odd_files_come_back_as_they_were_also_with_restic() {
     let (data, repository) = (around.path().join("data"), around.path().join("repository"));
     fs::create_dir_all(&data).expect("a folder");
     make(&data);
-    let mut place = Folder(repository.clone());
+    let mut place = FolderStorage(repository.clone());
     fs::create_dir(&repository).expect("a folder");
     create(&mut place, &SECRET).expect("a repository");
     create(&mut place, &SECRET).expect("it is there already");
@@ -117,7 +117,7 @@ fn copies_continue_what_restic_wrote_and_restic_continues_them() {
     let (data, repository) = (around.path().join("data"), around.path().join("repository"));
     fs::create_dir_all(data.join("sub")).and_then(|()| fs::create_dir(&repository)).expect("folders");
     fs::write(data.join("large"), noise(3, 9_000_000)).and_then(|()| fs::write(data.join("sub/small"), "text")).expect("files");
-    let mut place = Folder(repository.clone());
+    let mut place = FolderStorage(repository.clone());
     create(&mut place, &SECRET).expect("a repository");
 
     let first = copy_now(&mut place, &data, around.path());
@@ -145,16 +145,16 @@ fn copies_continue_what_restic_wrote_and_restic_continues_them() {
 }
 
 /// A place that must not be used while the services are paused.
-struct Watched(Folder, Rc<Cell<bool>>);
+struct Watched(FolderStorage, Rc<Cell<bool>>);
 
 impl Watched {
-    fn place(&mut self) -> &mut Folder {
+    fn place(&mut self) -> &mut FolderStorage {
         assert!(!self.1.get(), "the repository was used during the pause");
         &mut self.0
     }
 }
 
-impl Place for Watched {
+impl RepositoryStorage for Watched {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
         self.place().put(name, length, content)
     }
@@ -179,7 +179,7 @@ fn a_copy_has_what_the_files_were_in_the_pause() {
     }
     fs::write(other.join("database"), noise(77, 20_000_000)).expect("a file");
     let is_paused = Rc::new(Cell::new(false));
-    let mut place = Watched(Folder(repository), Rc::clone(&is_paused));
+    let mut place = Watched(FolderStorage(repository), Rc::clone(&is_paused));
     create(&mut place, &SECRET).expect("a repository");
 
     for round in 0..3_u64 {
@@ -211,9 +211,9 @@ fn services_run_again_after_every_error() {
     let around = folder();
     let (data, repository) = (around.path().join("data"), around.path().join("repository"));
     fs::create_dir(&data).and_then(|()| fs::create_dir(&repository)).expect("folders");
-    let mut place = Folder(repository);
+    let mut place = FolderStorage(repository);
     create(&mut place, &SECRET).expect("a repository");
-    let attempt = |place: &mut Folder, options: &Options, fails: bool| {
+    let attempt = |place: &mut FolderStorage, options: &CopyOptions, fails: bool| {
         let calls = Cell::new(Vec::new());
         let mut pause = |pause: bool| {
             calls.set([calls.take(), vec![pause]].concat());
@@ -226,7 +226,7 @@ fn services_run_again_after_every_error() {
     };
     let usual = options(around.path());
     assert!(matches!(attempt(&mut place, &usual, true), Error::Pause { action: "pause", .. }));
-    let short = Options { pause_max: Duration::from_nanos(1), ..usual.clone() };
+    let short = CopyOptions { pause_max: Duration::from_nanos(1), ..usual.clone() };
     assert!(matches!(attempt(&mut place, &short, false), Error::PauseTooShort { limit, needed } if needed > limit));
     assert_eq!(snapshots(&mut place, &SECRET).expect("a list"), []);
 }
@@ -237,7 +237,7 @@ fn damage_anywhere_is_an_error_that_names_the_file() {
     let (data, repository) = (around.path().join("data"), around.path().join("repository"));
     fs::create_dir_all(data.join("sub")).and_then(|()| fs::create_dir(&repository)).expect("folders");
     fs::write(data.join("one"), noise(6, 200_000)).and_then(|()| fs::write(data.join("sub/two"), "text")).expect("files");
-    let mut place = Folder(repository.clone());
+    let mut place = FolderStorage(repository.clone());
     create(&mut place, &SECRET).expect("a repository");
     let copied = copy_now(&mut place, &data, around.path());
     let whole = check(&mut place, &SECRET, &copied.snapshot).expect("nothing is damaged");
@@ -275,7 +275,7 @@ fn damage_anywhere_is_an_error_that_names_the_file() {
     fs::remove_file(repository.join(pack.expect("a pack"))).expect("it is there");
     restore(&mut place, &SECRET, &copied.snapshot, "data", &into).expect_err("a pack is missing");
     assert!(!into.exists());
-    let error = snapshots(&mut place, &Secret([1; 32])).expect_err("this is the secret of another repository");
+    let error = snapshots(&mut place, &RepositorySecret([1; 32])).expect_err("this is the secret of another repository");
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
 }
 
@@ -286,7 +286,7 @@ fn a_copy_that_is_killed_leaves_a_sound_repository() {
     // The test runs itself as a child process. This branch is the child, which the parent kills.
     if let Some(around) = env::var_os(CHILD) {
         let around = Path::new(&around);
-        let mut place = Folder(around.join("repository"));
+        let mut place = FolderStorage(around.join("repository"));
         create(&mut place, &SECRET).expect("a repository");
         copy_now(&mut place, &around.join("data"), around);
         return;
@@ -313,8 +313,8 @@ fn a_copy_that_is_killed_leaves_a_sound_repository() {
     assert!(killed >= 3, "only {killed} copies were killed before they finished");
     assert!(start().wait().expect("it was started").success());
     restic(&repository, &["check", "--read-data"]);
-    let newest = snapshots(&mut Folder(repository.clone()), &SECRET).expect("a list").pop().expect("the last copy");
-    restore(&mut Folder(repository), &SECRET, &newest.id, "data", &around.path().join("restored")).expect("a restored folder");
+    let newest = snapshots(&mut FolderStorage(repository.clone()), &SECRET).expect("a list").pop().expect("the last copy");
+    restore(&mut FolderStorage(repository), &SECRET, &newest.id, "data", &around.path().join("restored")).expect("a restored folder");
     assert_same(&data, &around.path().join("restored"));
 }
 
@@ -324,7 +324,7 @@ fn services_that_move_everything_about_neither_stop_a_copy_nor_put_other_files_i
     let [data, outside, repository] = ["data", "outside", "repository"].map(|name| around.path().join(name));
     [&data, &outside, &repository].into_iter().for_each(|path| fs::create_dir(path).expect("a folder"));
     fs::write(outside.join("file"), "secret").expect("a file");
-    let mut place = Folder(repository);
+    let mut place = FolderStorage(repository);
     create(&mut place, &SECRET).expect("a repository");
 
     let is_over = AtomicBool::new(false);

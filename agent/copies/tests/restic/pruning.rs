@@ -1,22 +1,22 @@
 //! Old snapshots go, and `restic` accepts what stays, wherever the pruning ends.
 
 use super::*;
-use disco_copies::{Expired, prune};
+use disco_copies::{ExpiredSnapshots, prune};
 
 /// Ends like a killed process before its change number `changes_left`.
 struct Dying {
-    folder: Folder,
+    folder: FolderStorage,
     changes_left: usize,
 }
 
 impl Dying {
-    fn change(&mut self) -> io::Result<&mut Folder> {
+    fn change(&mut self) -> io::Result<&mut FolderStorage> {
         self.changes_left = self.changes_left.checked_sub(1).ok_or_else(|| io::Error::other("killed"))?;
         Ok(&mut self.folder)
     }
 }
 
-impl Place for Dying {
+impl RepositoryStorage for Dying {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
         self.change()?.put(name, length, content)
     }
@@ -37,7 +37,7 @@ impl Place for Dying {
 const FILE_BYTES: usize = 200 << 10;
 
 /// Each night changes one file wholly, and adds one that stays. So its pack is partly needed by all later snapshots.
-fn nights(around: &Path, count: u64) -> (Folder, Vec<String>) {
+fn nights(around: &Path, count: u64) -> (FolderStorage, Vec<String>) {
     let (data, mut place) = prepared(around);
     let night = |night: u64| {
         fs::write(data.join("dump"), noise(2 * night + 1, 3 * FILE_BYTES)).expect("the disk works");
@@ -50,11 +50,11 @@ fn nights(around: &Path, count: u64) -> (Folder, Vec<String>) {
     (place, ids)
 }
 
-fn stored_bytes(place: &mut Folder) -> usize {
+fn stored_bytes(place: &mut FolderStorage) -> usize {
     place.list("data").expect("the disk works").iter().map(|(_, length)| *length as usize).sum()
 }
 
-fn ids(place: &mut Folder) -> Vec<String> {
+fn ids(place: &mut FolderStorage) -> Vec<String> {
     snapshots(place, &SECRET).expect("they are readable").into_iter().map(|snapshot| snapshot.id).collect()
 }
 
@@ -64,7 +64,7 @@ fn old_snapshots_and_only_their_data_go_unless_they_are_kept_or_held() {
     // So many copies have merged their index files.
     let (mut place, all) = nights(around.path(), 12);
     let kept = [all[4][..16].to_owned(), all[11].clone()];
-    let expired = Expired { up_to: Some(&all[9][..16]), held: Some(&all[1]), kept: &kept };
+    let expired = ExpiredSnapshots { up_to: Some(&all[9][..16]), held: Some(&all[1]), kept: &kept };
     prune(&mut place, &SECRET, expired, |_| 0).expect("it needs no room");
     let left = [0, 1, 4, 10, 11].map(|night| all[night].clone());
     assert_eq!(ids(&mut place), left);
@@ -84,11 +84,11 @@ fn old_snapshots_and_only_their_data_go_unless_they_are_kept_or_held() {
 fn a_pruning_that_is_killed_at_any_change_leaves_a_sound_repository_and_the_next_one_finishes_it() {
     let around = folder();
     let (whole, all) = nights(around.path(), 3);
-    let expired = Expired { up_to: Some(&all[1]), held: None, kept: &all[2..] };
+    let expired = ExpiredSnapshots { up_to: Some(&all[1]), held: None, kept: &all[2..] };
     for changes_left in 0.. {
         let copy = around.path().join(format!("killed-{changes_left}"));
         assert!(Command::new("cp").arg("-r").args([&whole.0, &copy]).status().expect("cp runs").success());
-        let mut dying = Dying { folder: Folder(copy.clone()), changes_left };
+        let mut dying = Dying { folder: FolderStorage(copy.clone()), changes_left };
         let has_ended = prune(&mut dying, &SECRET, expired, |_| u64::MAX).is_ok();
         restic(&copy, &["check", "--read-data", "--no-lock"]);
         prune(&mut dying.folder, &SECRET, expired, |_| u64::MAX).expect("it goes on");
@@ -106,7 +106,7 @@ fn nothing_goes_if_a_kept_snapshot_is_missing() {
     let (mut place, all) = nights(around.path(), 3);
     place.delete(&format!("snapshots/{}", all[2])).expect("the disk works");
     let before = stored_bytes(&mut place);
-    let error = prune(&mut place, &SECRET, Expired { up_to: Some(&all[0]), held: None, kept: &all[1..] }, |_| u64::MAX);
+    let error = prune(&mut place, &SECRET, ExpiredSnapshots { up_to: Some(&all[0]), held: None, kept: &all[1..] }, |_| u64::MAX);
     assert!(matches!(error, Err(Error::Damaged { .. })), "{error:?}");
     assert_eq!((ids(&mut place), stored_bytes(&mut place)), (all[..2].to_vec(), before));
 }

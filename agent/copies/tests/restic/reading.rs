@@ -5,7 +5,7 @@ use crate::{
     files::{assert_same, describe, is_root, noise},
     folder,
 };
-use disco_copies::{Error, Folder, Place, Restored, Share, Unfinished, create, read_back};
+use disco_copies::{CheckSample, Error, FolderStorage, RepositoryStorage, RestoreSummary, UnfinishedRestore, create, read_back};
 use proptest::{collection::vec, prelude::any};
 use rustix::{
     fs::{CWD, Mode, SeekFrom, XattrFlags, getxattr, lremovexattr, lsetxattr, mkfifoat, seek},
@@ -22,18 +22,18 @@ use testkit::wait::{BOUND, until};
 
 /// Counts the bytes that are read from packs, and fails after `reads_left` such reads.
 struct Metered {
-    folder: Folder,
+    folder: FolderStorage,
     bytes: u64,
     reads_left: u32,
     announced: u64,
     processed: u64,
 }
 
-fn metered(folder: &Folder, reads_left: u32) -> Metered {
+fn metered(folder: &FolderStorage, reads_left: u32) -> Metered {
     Metered { folder: folder.clone(), bytes: 0, reads_left, announced: 0, processed: 0 }
 }
 
-impl Place for Metered {
+impl RepositoryStorage for Metered {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
         self.folder.put(name, length, content)
     }
@@ -68,7 +68,7 @@ struct Scene {
 }
 
 /// A repository, and a snapshot in it.
-type Made = (Folder, String);
+type Made = (FolderStorage, String);
 
 impl Scene {
     fn new() -> Scene {
@@ -79,18 +79,18 @@ impl Scene {
     }
 
     fn copy(&self, repository: u8) -> Made {
-        let mut place = Folder(self.around.path().join(repository.to_string()));
+        let mut place = FolderStorage(self.around.path().join(repository.to_string()));
         create(&mut place, &SECRET).expect("a repository");
         let snapshot = copy_now(&mut place, &self.data, self.around.path()).snapshot;
         (place, snapshot)
     }
 
-    fn unfinished(&self, room: u64) -> Unfinished<'_> {
-        Unfinished { data: &self.standby, notes: &self.notes, room }
+    fn unfinished(&self, room: u64) -> UnfinishedRestore<'_> {
+        UnfinishedRestore { data: &self.standby, notes: &self.notes, room }
     }
 
     /// Also returns the bytes that were fetched.
-    fn attempt(&self, (folder, snapshot): &Made, room: u64, reads_left: u32) -> (Result<Restored, Error>, u64) {
+    fn attempt(&self, (folder, snapshot): &Made, room: u64, reads_left: u32) -> (Result<RestoreSummary, Error>, u64) {
         let mut place = metered(folder, reads_left);
         (self.unfinished(room).catch_up(&mut place, &SECRET, (snapshot, "data"), None), place.bytes)
     }
@@ -295,7 +295,7 @@ fn a_share_finds_any_changed_byte_in_its_packs_and_reads_no_chunk_twice() {
     let (name, length) = packs.max_by_key(|(_, length)| *length).expect("a pack");
     let read = |snapshot: Option<&str>, first: u16, count, written| {
         let mut place = metered(&folder, u32::MAX);
-        read_back(&mut place, &SECRET, snapshot, Some(&Share { first, count, written })).map(|_| place.bytes)
+        read_back(&mut place, &SECRET, snapshot, Some(&CheckSample { first, count, written })).map(|_| place.bytes)
     };
     let written = || vec![(name.clone(), length)];
     assert!((length..length + 10_000).contains(&read(Some(&snapshot), 9, 65536, written()).expect("all is sound")));
@@ -322,7 +322,7 @@ fn progress_ends_at_what_was_announced() {
     scene.unfinished(u64::MAX).catch_up(&mut place, &SECRET, (&snapshot, "data"), None).expect("it is sound");
     assert_eq!([place.announced, place.processed], [3_000_000; 2]);
 
-    for share in [None, Some(Share { first: 0, count: 1 << 16, written: Vec::new() })] {
+    for share in [None, Some(CheckSample { first: 0, count: 1 << 16, written: Vec::new() })] {
         let mut place = metered(&folder, u32::MAX);
         read_back(&mut place, &SECRET, Some(&snapshot), share.as_ref()).expect("it is sound");
         assert!(place.announced > 3_000_000 && place.processed == place.announced, "{} of {}", place.processed, place.announced);

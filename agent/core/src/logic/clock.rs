@@ -8,7 +8,7 @@
 //!   Followers record marks too, so a new leader can measure at once. Marks are kept only in memory, so every waiting time begins again at
 //!   zero when the process restarts.
 
-use super::state::SetBack;
+use super::state::ClockSetBack;
 use disco_model::base::limits::CLOCK_TOLERANCE_MS;
 use heapless::Vec;
 
@@ -115,7 +115,7 @@ impl ClusterClock {
         }
     }
 
-    pub fn set_back(&mut self, by: SetBack, mono: u64) {
+    pub fn set_back(&mut self, by: ClockSetBack, mono: u64) {
         self.marks.iter_mut().for_each(|mark| by.correct(&mut mark.stamp_ms));
         (self.reference, self.set_back_at) = ((by.to, mono), Some(mono));
     }
@@ -154,14 +154,14 @@ mod tests {
         assert_eq!((clock.reading(3_050), clock.waited_ms(2_000, 3_050)), (3_000 + HOUR, 2_000));
         assert_eq!(clock.waited_ms(2_000 + HOUR, 3_050), 1_000);
         assert_eq!(clock.waited_ms(0, 3_050), 3_000, "waiting must not be counted from before the process started");
-        clock.set_back(SetBack { from: 3_000 + HOUR, to: 3_000 }, 3_050);
+        clock.set_back(ClockSetBack { from: 3_000 + HOUR, to: 3_000 }, 3_050);
         assert_eq!((clock.reading(4_050), clock.waited_ms(2_000, 4_050)), (4_000, 2_000));
     }
 
     #[test]
     fn a_late_message_does_not_undo_a_set_back() {
         let mut clock = ClusterClock::new(1, HOUR, 0);
-        clock.set_back(SetBack { from: HOUR, to: 5_000 }, 0);
+        clock.set_back(ClockSetBack { from: HOUR, to: 5_000 }, 0);
         clock.follow(HOUR, 100);
         assert_eq!(clock.reading(100), 5_100);
         clock.follow(2 * HOUR, MESSAGE_LATE_MS);

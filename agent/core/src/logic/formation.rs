@@ -6,7 +6,7 @@
 
 use disco_model::base::ids::NodeId;
 
-pub struct Forming {
+pub struct ClusterFormation {
     node: NodeId,
     window_ms: u64,
     deadline: u64,
@@ -17,7 +17,7 @@ pub struct Forming {
 
 /// The result of an unsuccessful search: the node asked every seed (a configured address of another node), and was not admitted.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct SeedSearchResult {
     /// Other nodes that are not in a cluster either.
     pub unformed: Vec<NodeId>,
     /// True if a cluster with the CA that this node trusts has answered, but cannot admit nodes at the moment.
@@ -28,30 +28,30 @@ pub struct Seen {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum FormationStep {
     LookAgain,
     Originate,
 }
 
-impl Forming {
+impl ClusterFormation {
     /// `window_ms`: how long to look for other nodes and clusters.
-    pub fn new(node: NodeId, window_ms: u64, now: u64) -> Forming {
-        Forming { node, window_ms, deadline: now + window_ms, yields: false, found: false }
+    pub fn new(node: NodeId, window_ms: u64, now: u64) -> ClusterFormation {
+        ClusterFormation { node, window_ms, deadline: now + window_ms, yields: false, found: false }
     }
 
     /// Must be called after each search; `now` is the time when the search ended.
-    pub fn looked(&mut self, seen: &Seen, now: u64) -> Next {
+    pub fn looked(&mut self, seen: &SeedSearchResult, now: u64) -> FormationStep {
         self.found |= seen.formed;
         self.yields |= seen.is_outsider || seen.unformed.iter().any(|id| *id < self.node);
         if self.found || now < self.deadline {
-            return Next::LookAgain;
+            return FormationStep::LookAgain;
         }
         if !self.yields {
-            return Next::Originate;
+            return FormationStep::Originate;
         }
         // The node with the lowest id will create the cluster. If that node disappears instead, this node will find out in the next window.
         self.yields = false;
         self.deadline = now + self.window_ms;
-        Next::LookAgain
+        FormationStep::LookAgain
     }
 }

@@ -3,7 +3,7 @@
 //! The task runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
 //! running while the daemon is down. This is intentional: without the daemon, nothing would restart the task.
 
-use super::{state::bounded, task_note::Noted};
+use super::{state::bounded, task_note::DetailedNote};
 use disco_model::{
     base::{limits::EVENT_TEXT_BYTES_MAX, units::duration},
     services::{health::HealthLimits, task_note::TaskNote},
@@ -25,9 +25,9 @@ pub(crate) struct TaskHealth {
     failures: u32,
     last: String,
     /// The status text for users while the task starts, and when it was set.
-    starting: Option<(Noted, u64)>,
+    starting: Option<(DetailedNote, u64)>,
     /// The reason for the task's most recent restart due to failed checks.
-    restarted: Option<Noted>,
+    restarted: Option<DetailedNote>,
 }
 
 impl TaskHealth {
@@ -62,7 +62,7 @@ impl TaskHealth {
         self.last = bounded(why, EVENT_TEXT_BYTES_MAX);
         let is_due = self.starting.as_ref().is_none_or(|(shown, at)| shown.why != self.last && now >= at + SHOWN_AGAIN_MS);
         if now >= since + SHOWN_AFTER_MS && is_due {
-            self.starting = Some((Noted::new(TaskNote::NotHealthyYet, &self.last), now));
+            self.starting = Some((DetailedNote::new(TaskNote::NotHealthyYet, &self.last), now));
         }
     }
 
@@ -83,7 +83,7 @@ impl TaskHealth {
 
     /// Records that the task is restarted for this reason.
     pub(super) fn give_up(&mut self, why: &str) {
-        (self.starting, self.restarted) = (None, Some(Noted::new(TaskNote::RestartedUnhealthy, why)));
+        (self.starting, self.restarted) = (None, Some(DetailedNote::new(TaskNote::RestartedUnhealthy, why)));
     }
 
     /// Returns the time at which `verdict` may change even if no further check result arrives. Returns `None` if there is no such time.
@@ -91,8 +91,8 @@ impl TaskHealth {
         self.limits.filter(|_| !ready).map(|limits| since + limits.grace_ms)
     }
 
-    /// Returns the note about the checks (see `TaskSeen::unhealthy`). `ready` says whether the task is running.
-    pub(super) fn note(&self, ready: bool) -> Option<&Noted> {
+    /// Returns the note about the checks (see `TaskReport::unhealthy`). `ready` says whether the task is running.
+    pub(super) fn note(&self, ready: bool) -> Option<&DetailedNote> {
         self.starting.as_ref().filter(|_| !ready).map(|(noted, _)| noted).or(self.restarted.as_ref())
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! A task with a volume must end before its successor starts. Without the early fetch, the service would be down for the whole download.
 
-use super::task_note::Noted;
+use super::task_note::DetailedNote;
 use disco_model::{
     projects::secret::SecretValue,
     services::{
-        task::{ImageNews, NextImage, TaskCall, TaskNumber, TaskSeen},
+        task::{ImageFetchEvent, NextImage, TaskCall, TaskNumber, TaskReport},
         task_note::TaskNote,
     },
 };
@@ -20,7 +20,7 @@ struct Fetch {
     next: NextImage,
     phase: Phase,
     failures: u32,
-    error: Option<Noted>,
+    error: Option<DetailedNote>,
 }
 
 enum Phase {
@@ -44,17 +44,17 @@ impl NextImages {
 
     /// Handles the runtime's progress report about an image. `again_after` maps the number of earlier failures to the wait before the next
     /// attempt.
-    pub(super) fn handle(&mut self, task: TaskNumber, version: u64, news: ImageNews, now: u64, again_after: impl Fn(u32) -> u64) {
+    pub(super) fn handle(&mut self, task: TaskNumber, version: u64, news: ImageFetchEvent, now: u64, again_after: impl Fn(u32) -> u64) {
         // The report can be about an image that is not wanted any more.
         let Some(fetch) = self.0.get_mut(&task).filter(|fetch| fetch.next.version == version) else { return };
         match news {
-            ImageNews::Percent(percent) => fetch.phase = Phase::Fetching(percent / 10 * 10),
-            ImageNews::There => {
+            ImageFetchEvent::Percent(percent) => fetch.phase = Phase::Fetching(percent / 10 * 10),
+            ImageFetchEvent::There => {
                 fetch.phase = Phase::There;
                 fetch.error = None;
             }
-            ImageNews::Failed(why) => {
-                fetch.error = Some(Noted::new(TaskNote::NextImageNotFetched { version }, &why));
+            ImageFetchEvent::Failed(why) => {
+                fetch.error = Some(DetailedNote::new(TaskNote::NextImageNotFetched { version }, &why));
                 fetch.phase = Phase::Waiting(now + again_after(fetch.failures));
                 fetch.failures += 1;
             }
@@ -83,7 +83,7 @@ impl NextImages {
     }
 
     /// If the next image of a running task is wanted, adds the progress of its fetch to the report about that task.
-    pub(super) fn complete(&self, seen: &mut TaskSeen) {
+    pub(super) fn complete(&self, seen: &mut TaskReport) {
         let Some(fetch) = self.0.get(&seen.number) else { return };
         match fetch.phase {
             Phase::Waiting(_) => {}

@@ -9,7 +9,7 @@
 use super::state::bounded;
 use disco_model::{
     base::limits::{NOTICE_TEXT_BYTES_MAX, NOTICED_MAX},
-    cluster::notice::{Line, Notice, Posted},
+    cluster::notice::{Notice, NoticeLine, PostedProblems},
 };
 use std::collections::BTreeMap;
 
@@ -24,10 +24,10 @@ pub(super) struct Notices {
     /// See `Timings::notice_after_ms`.
     after_ms: u64,
     looked_at: Option<u64>,
-    problems: BTreeMap<String, Seen>,
+    problems: BTreeMap<String, SeenProblem>,
     post: Option<Post>,
     /// The problems that have been posted. They are kept here until the replicated state has recorded them.
-    unrecorded: Option<Posted>,
+    unrecorded: Option<PostedProblems>,
     failed: u32,
     not_before: u64,
     failure: Option<String>,
@@ -36,7 +36,7 @@ pub(super) struct Notices {
 }
 
 #[derive(Debug)]
-struct Seen {
+struct SeenProblem {
     text: String,
     since: u64,
     last: u64,
@@ -47,7 +47,7 @@ struct Seen {
 struct Post {
     since: u64,
     /// The set of posted problems that the replicated state must record if this post succeeds.
-    then: Posted,
+    then: PostedProblems,
 }
 
 impl Notices {
@@ -66,15 +66,15 @@ impl Notices {
     }
 
     /// Records the current list of problems.
-    pub(super) fn look(&mut self, problems: Vec<Line>, posted: Option<&Posted>, now: u64) {
+    pub(super) fn look(&mut self, problems: Vec<NoticeLine>, posted: Option<&PostedProblems>, now: u64) {
         if self.looked_at.replace(now).is_none() {
             // This is the leader's first check. It can take the leader a while to notice the problems that an earlier leader posted, so
             // assume that those problems still exist.
             let known = posted.into_iter().flatten();
-            self.problems.extend(known.map(|(about, text)| (about.clone(), Seen { text: text.clone(), since: now, last: now })));
+            self.problems.extend(known.map(|(about, text)| (about.clone(), SeenProblem { text: text.clone(), since: now, last: now })));
         }
-        for Line { about, text } in problems {
-            let seen = self.problems.entry(about).or_insert(Seen { text: String::new(), since: now, last: now });
+        for NoticeLine { about, text } in problems {
+            let seen = self.problems.entry(about).or_insert(SeenProblem { text: String::new(), since: now, last: now });
             (seen.text, seen.last) = (bounded(&text, NOTICE_TEXT_BYTES_MAX), now);
         }
         self.problems.retain(|_, seen| now < seen.last + self.after_ms);
@@ -85,20 +85,22 @@ impl Notices {
     }
 
     /// Returns the posted problems if the replicated state has not recorded them yet.
-    pub(super) fn unrecorded(&self) -> Option<&Posted> {
+    pub(super) fn unrecorded(&self) -> Option<&PostedProblems> {
         self.unrecorded.as_ref()
     }
 
     /// Returns the next notice and its number, if there is something to report and no other notice is under way.
-    pub(super) fn next(&mut self, url: &str, cluster: &str, posted: Option<&Posted>, now: u64) -> Option<(u32, Notice)> {
+    pub(super) fn next(&mut self, url: &str, cluster: &str, posted: Option<&PostedProblems>, now: u64) -> Option<(u32, Notice)> {
         if self.post.is_some() || self.unrecorded.is_some() || now < self.not_before {
             return None;
         }
         let mut then = posted.cloned().unwrap_or_default();
         let over: Vec<String> = then.keys().filter(|about| !self.problems.contains_key(*about)).cloned().collect();
-        let ended: Vec<Line> = over.into_iter().filter_map(|about| then.remove_entry(&about)).map(|(a, t)| Line::new(a, t)).collect();
-        let is_new = |(about, seen): &(&String, &Seen)| seen.last >= seen.since + self.after_ms && !then.contains_key(*about);
-        let mut begun: Vec<Line> = self.problems.iter().filter(is_new).map(|(about, seen)| Line::new(about, &seen.text)).collect();
+        let ended: Vec<NoticeLine> =
+            over.into_iter().filter_map(|about| then.remove_entry(&about)).map(|(a, t)| NoticeLine::new(a, t)).collect();
+        let is_new = |(about, seen): &(&String, &SeenProblem)| seen.last >= seen.since + self.after_ms && !then.contains_key(*about);
+        let mut begun: Vec<NoticeLine> =
+            self.problems.iter().filter(is_new).map(|(about, seen)| NoticeLine::new(about, &seen.text)).collect();
         let room = NOTICED_MAX.saturating_sub(then.len()).min(begun.len());
         let more = begun.split_off(room).len();
         let is_first = posted.is_none();
@@ -145,14 +147,14 @@ mod tests {
     /// (begun) or `-` (ended), and the subject of the problem. Each post succeeds and is recorded at once.
     fn play(
         notices: &mut Notices,
-        posted: &mut Option<Posted>,
+        posted: &mut Option<PostedProblems>,
         seconds: std::ops::Range<u64>,
         is_there: impl Fn(u64) -> bool,
     ) -> Vec<String> {
         let mut lines = Vec::new();
         for second in seconds.step_by(5) {
             let now = second * 1_000;
-            let problems = if is_there(second) { vec![Line::new("node n2 lost", format!("silent for {second} s"))] } else { vec![] };
+            let problems = if is_there(second) { vec![NoticeLine::new("node n2 lost", format!("silent for {second} s"))] } else { vec![] };
             notices.look(problems, posted.as_ref(), now);
             if let Some((number, notice)) = notices.next("https://x", "lab", posted.as_ref(), now) {
                 lines.extend(notice.is_first.then(|| format!("{second} first")));
@@ -178,9 +180,9 @@ mod tests {
 
     #[test]
     fn a_problem_that_comes_and_goes_is_posted_once_and_a_short_one_never() {
-        let mut posted = Some(Posted::new());
+        let mut posted = Some(PostedProblems::new());
         assert_eq!(play(&mut Notices::new(AFTER_MS), &mut posted, 0..200, |s| s % 15 == 0), ["30 + node n2 lost"]);
-        let mut posted = Some(Posted::new());
+        let mut posted = Some(PostedProblems::new());
         assert_eq!(play(&mut Notices::new(AFTER_MS), &mut posted, 0..200, |s| (50..65).contains(&s)), [""; 0]);
     }
 
@@ -202,10 +204,10 @@ mod tests {
     #[test]
     fn too_many_problems_are_counted() {
         let mut notices = Notices::new(AFTER_MS);
-        let problems = || (0..NOTICED_MAX + 3).map(|n| Line::new(format!("{n}"), "text")).collect::<Vec<_>>();
-        notices.look(problems(), Some(&Posted::new()), 0);
-        notices.look(problems(), Some(&Posted::new()), AFTER_MS);
-        let (number, notice) = notices.next("https://x", "lab", Some(&Posted::new()), AFTER_MS).expect("there is news");
+        let problems = || (0..NOTICED_MAX + 3).map(|n| NoticeLine::new(format!("{n}"), "text")).collect::<Vec<_>>();
+        notices.look(problems(), Some(&PostedProblems::new()), 0);
+        notices.look(problems(), Some(&PostedProblems::new()), AFTER_MS);
+        let (number, notice) = notices.next("https://x", "lab", Some(&PostedProblems::new()), AFTER_MS).expect("there is news");
         assert_eq!((notice.begun.len(), notice.more), (NOTICED_MAX, 3));
         notices.answered(number, Ok(()), AFTER_MS);
         let posted = notices.unrecorded().cloned();

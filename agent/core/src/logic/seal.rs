@@ -17,16 +17,16 @@ pub(crate) fn derived_key(key: &[u8], purpose: &str) -> [u8; 32] {
     *derived.as_ref().first_chunk().expect("a SHA-256 has 32 bytes")
 }
 
-pub struct Sealer {
+pub struct SecretCipher {
     cipher: LessSafeKey,
     nonces: hmac::Key,
 }
 
-impl Sealer {
+impl SecretCipher {
     /// `key`: at least 32 secret bytes.
-    pub fn new(key: &[u8]) -> Sealer {
+    pub fn new(key: &[u8]) -> SecretCipher {
         let cipher = UnboundKey::new(&CHACHA20_POLY1305, &derived_key(key, "disco seal: cipher"));
-        Sealer {
+        SecretCipher {
             cipher: LessSafeKey::new(cipher.expect("a SHA-256 is as long as a key of ChaCha20")),
             nonces: hmac::Key::new(HMAC_SHA256, &derived_key(key, "disco seal: nonce")),
         }
@@ -60,12 +60,12 @@ mod tests {
 
     #[test]
     fn a_value_can_be_decrypted_only_with_its_key_and_name() {
-        let sealer = Sealer::new(&[1; 32]);
+        let sealer = SecretCipher::new(&[1; 32]);
         let sealed = sealer.seal(b"db", b"hunter2");
         assert!(!sealed.windows(7).any(|window| window == b"hunter2"));
         assert_eq!(sealer.open(b"db", &sealed).as_deref(), Some(&b"hunter2"[..]));
         assert_eq!(sealer.open(b"other", &sealed), None);
-        assert_eq!(Sealer::new(&[2; 32]).open(b"db", &sealed), None);
+        assert_eq!(SecretCipher::new(&[2; 32]).open(b"db", &sealed), None);
         for byte in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[byte] ^= 1;
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn only_equal_names_and_values_give_equal_bytes() {
-        let sealer = Sealer::new(&[1; 32]);
+        let sealer = SecretCipher::new(&[1; 32]);
         assert_eq!(sealer.seal(b"db", b"x"), sealer.seal(b"db", b"x"));
         let nonce = |name: &[u8], value: &[u8]| sealer.seal(name, value)[..NONCE_LEN].to_vec();
         let others = [nonce(b"db", b"y"), nonce(b"d", b"bx"), nonce(b"dbx", b"")];

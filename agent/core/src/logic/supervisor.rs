@@ -14,20 +14,20 @@
 use super::{
     lease::HeldLease,
     next_images::NextImages,
-    task::{Entry, Phase, doubled},
-    task_note::Noted,
+    task::{SupervisedTask, TaskPhase, doubled},
+    task_note::DetailedNote,
 };
 use disco_model::{
     base::limits::DRAIN_MS,
     projects::{
-        project::Project,
+        project::ProjectName,
         secret,
         secret::{NodeSecrets, TaskSecrets},
     },
     services::{
-        health::Milestone,
-        sleep::{ASLEEP, Demand, Supply},
-        task::{Exit, Hold, NextImage, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
+        health::WaitCondition,
+        sleep::{ASLEEP, SleepStatus, WakeDemand},
+        task::{NextImage, ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskHold, TaskNumber, TaskOrder, TaskReport},
         task_note::TaskNote,
     },
     volumes::lease::{LAPSED, Lease},
@@ -46,10 +46,10 @@ const FETCH_AGAIN_MS: u64 = 500;
 pub struct TaskSupervisor {
     orders: BTreeMap<TaskNumber, TaskOrder>,
     secrets: NodeSecrets,
-    entries: BTreeMap<TaskNumber, Entry>,
+    entries: BTreeMap<TaskNumber, SupervisedTask>,
     next_images: NextImages,
     lease: HeldLease,
-    demand: Demand,
+    demand: WakeDemand,
     /// Events that arrived before the runtime finished reporting the tasks on disk.
     early: Vec<(TaskNumber, TaskEvent)>,
     found: bool,
@@ -98,14 +98,14 @@ impl TaskSupervisor {
         self.trusted = trusted;
     }
 
-    pub fn set_demand(&mut self, demand: Demand) {
+    pub fn set_demand(&mut self, demand: WakeDemand) {
         self.demand = demand;
     }
 
     /// How the tasks with `sleep` stand. Call `poll` first, which acts on the demand.
-    pub fn supply(&self) -> Supply {
+    pub fn supply(&self) -> SleepStatus {
         let sleepers = self.entries.iter().filter(|(_, entry)| entry.spec().sleep_ms.is_some());
-        Supply { follows: self.demand.number, tasks: sleepers.map(|(number, entry)| (*number, entry.wakefulness())).collect() }
+        SleepStatus { follows: self.demand.number, tasks: sleepers.map(|(number, entry)| (*number, entry.wakefulness())).collect() }
     }
 
     /// Records that the leader has granted a lease. `since` is the time at which this node requested it.
@@ -115,10 +115,10 @@ impl TaskSupervisor {
 
     /// When this node must ask for a lease; `None`: no task needs one.
     pub fn lease_due(&self) -> Option<u64> {
-        self.shortest_lease(|entry| !matches!(entry.phase, Phase::Ended { .. })).map(|shortest| self.lease.renewal_at(shortest))
+        self.shortest_lease(|entry| !matches!(entry.phase, TaskPhase::Ended { .. })).map(|shortest| self.lease.renewal_at(shortest))
     }
 
-    fn shortest_lease(&self, counts: impl Fn(&Entry) -> bool) -> Option<Lease> {
+    fn shortest_lease(&self, counts: impl Fn(&SupervisedTask) -> bool) -> Option<Lease> {
         self.entries.values().filter(|entry| counts(entry)).filter_map(|entry| Lease::of(entry.spec())).min()
     }
 
@@ -142,7 +142,7 @@ impl TaskSupervisor {
         let is_new_container = |order: &&TaskOrder| order.wanted && order.service == service && order.spec.container.is_some();
         self.orders.values().filter(is_new_container).any(|order| {
             let phase = self.entries.get(&order.number).map(|entry| &entry.phase);
-            matches!(phase, None | Some(Phase::Waiting { has_image: false, .. } | Phase::Fetching { .. }))
+            matches!(phase, None | Some(TaskPhase::Waiting { has_image: false, .. } | TaskPhase::Fetching { .. }))
         })
     }
 
@@ -152,7 +152,7 @@ impl TaskSupervisor {
         for order in orders {
             let number = order.number;
             let order = self.orders.get(&number).filter(|o| o.wanted).cloned().unwrap_or(order);
-            let mut entry = Entry::new(order, now);
+            let mut entry = SupervisedTask::new(order, now);
             entry.order.wanted = self.orders.get(&number).is_none_or(|o| o.wanted);
             self.entries.entry(number).or_insert(entry);
         }
@@ -176,14 +176,16 @@ impl TaskSupervisor {
                 (entry.pid, entry.ports, entry.attachment) = (pid, ports, attachment);
                 entry.health.begin(limits);
                 entry.paused = if ready { None } else { Some(false) };
-                if !matches!(entry.phase, Phase::Stopping { .. } | Phase::FallingAsleep) {
-                    (entry.phase, entry.waits_until) = (Phase::Up { since: now, ready }, None);
+                if !matches!(entry.phase, TaskPhase::Stopping { .. } | TaskPhase::FallingAsleep) {
+                    (entry.phase, entry.waits_until) = (TaskPhase::Up { since: now, ready }, None);
                 }
                 if ready {
                     entry.error = None;
                 }
             }
-            TaskEvent::Ended(exit) => entry.handle_end(Some(exit), Noted::new(TaskNote::of_exit(exit), ""), exit != Exit::Code(0), now),
+            TaskEvent::Ended(exit) => {
+                entry.handle_end(Some(exit), DetailedNote::new(TaskNote::of_exit(exit), ""), exit != ProcessExit::Code(0), now)
+            }
             TaskEvent::Failed { why, .. } | TaskEvent::NotStarted { why } if why == LAPSED => {
                 self.lease.doubt();
                 entry.handle_lapse(now);
@@ -193,24 +195,24 @@ impl TaskSupervisor {
             TaskEvent::NotStarted { why } if why == SHUT_DOWN => entry.handle_interruption(None, now + FETCH_AGAIN_MS),
             TaskEvent::Failed { why, .. } if why == ASLEEP => entry.handle_asleep(),
             TaskEvent::Failed { exit, why } => {
-                let note = if entry.phase == (Phase::Stopping { failed: true }) { TaskNote::Unhealthy } else { TaskNote::Failed };
-                entry.handle_end(Some(exit), Noted::new(note, &why), true, now);
+                let note = if entry.phase == (TaskPhase::Stopping { failed: true }) { TaskNote::Unhealthy } else { TaskNote::Failed };
+                entry.handle_end(Some(exit), DetailedNote::new(note, &why), true, now);
             }
-            TaskEvent::NotStarted { why } => entry.handle_end(None, Noted::new(TaskNote::NotStarted, &why), true, now),
+            TaskEvent::NotStarted { why } => entry.handle_end(None, DetailedNote::new(TaskNote::NotStarted, &why), true, now),
             TaskEvent::HeldFiles(files) => entry.held_files = Some(files).filter(|files| !files.is_empty()),
-            TaskEvent::Building => entry.phase = Phase::Starting,
+            TaskEvent::Building => entry.phase = TaskPhase::Starting,
             TaskEvent::LacksSecrets => entry.lacks_secrets = true,
             TaskEvent::Checked { failure } => entry.checked(failure.as_deref(), now),
             // Each of the next three events can arrive late, after the orders have changed. Then it changes nothing.
             TaskEvent::Fetching(percent) => {
-                if let Phase::Fetching { percent: known } = &mut entry.phase {
+                if let TaskPhase::Fetching { percent: known } = &mut entry.phase {
                     // Each change becomes an entry in the replicated log, so round down to steps of 10 percent.
                     *known = percent / 10 * 10;
                 }
             }
             TaskEvent::Fetched => {
-                if let Phase::Fetching { .. } = entry.phase {
-                    entry.phase = Phase::Waiting { until: now, has_image: true };
+                if let TaskPhase::Fetching { .. } = entry.phase {
+                    entry.phase = TaskPhase::Waiting { until: now, has_image: true };
                     entry.failed_fetches = 0;
                     // Otherwise it would hide why the task is not healthy.
                     entry.error.take_if(|error| error.note == TaskNote::ImageNotFetched);
@@ -218,9 +220,9 @@ impl TaskSupervisor {
             }
             TaskEvent::NotFetched { why } => {
                 // The program did not run, so its restart policy does not apply: an unreachable registry must not end the task for good.
-                if let Phase::Fetching { .. } = entry.phase {
-                    entry.error = Some(Noted::new(TaskNote::ImageNotFetched, &why));
-                    entry.phase = Phase::Waiting { until: now + doubled(FETCH_AGAIN_MS, entry.failed_fetches), has_image: false };
+                if let TaskPhase::Fetching { .. } = entry.phase {
+                    entry.error = Some(DetailedNote::new(TaskNote::ImageNotFetched, &why));
+                    entry.phase = TaskPhase::Waiting { until: now + doubled(FETCH_AGAIN_MS, entry.failed_fetches), has_image: false };
                     entry.failed_fetches += 1;
                     entry.has_slept = false;
                 }
@@ -235,7 +237,7 @@ impl TaskSupervisor {
             }
             TaskEvent::OutputLost { lines, bytes } => {
                 if entry.runs() {
-                    entry.error = Some(Noted::new(TaskNote::OutputLost { lines, bytes }, ""));
+                    entry.error = Some(DetailedNote::new(TaskNote::OutputLost { lines, bytes }, ""));
                 }
             }
         }
@@ -265,11 +267,11 @@ impl TaskSupervisor {
             self.start(now, &mut calls);
         }
         // The call that passes on the lease comes first, because the runtime cannot start these tasks before it has the lease.
-        if let Some(call) = self.shortest_lease(Entry::runs).and_then(|shortest| self.lease.tell(shortest)) {
+        if let Some(call) = self.shortest_lease(SupervisedTask::runs).and_then(|shortest| self.lease.tell(shortest)) {
             calls.insert(0, call);
         }
         let login = |next: &NextImage| {
-            let project = Project::of(&self.orders.get(&next.task)?.service);
+            let project = ProjectName::of(&self.orders.get(&next.task)?.service);
             secret::login(&self.secrets, &project, next.image.registry()).map(|(_, login)| login.clone())
         };
         calls.extend(self.next_images.poll(now, |task| serves(&self.entries, task), login));
@@ -298,26 +300,26 @@ impl TaskSupervisor {
             };
             match entry.phase {
                 _ if wanted => {}
-                Phase::Up { .. } if self.orders.get(number).is_some_and(|order| order.lingers) => entry.drained_at = None,
-                Phase::Up { .. }
+                TaskPhase::Up { .. } if self.orders.get(number).is_some_and(|order| order.lingers) => entry.drained_at = None,
+                TaskPhase::Up { .. }
                     if self.orders.get(number).is_some_and(|order| order.drains)
                         && now < *entry.drained_at.get_or_insert(now + DRAIN_MS) => {}
-                Phase::Up { .. } => {
+                TaskPhase::Up { .. } => {
                     entry.held = false;
                     entry.stop(*number, None, calls);
                 }
-                Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Held | Phase::Asleep { .. } => {
-                    entry.phase = Phase::Ended { failed: false }
+                TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Held | TaskPhase::Asleep { .. } => {
+                    entry.phase = TaskPhase::Ended { failed: false }
                 }
                 // A task that is starting is stopped once the runtime has answered the `Start` call.
-                Phase::Starting | Phase::Stopping { .. } | Phase::FallingAsleep | Phase::Ended { .. } => {}
+                TaskPhase::Starting | TaskPhase::Stopping { .. } | TaskPhase::FallingAsleep | TaskPhase::Ended { .. } => {}
             }
         }
     }
 
     fn stop_lapsed(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, entry) in &mut self.entries {
-            if matches!(entry.phase, Phase::Up { .. }) && self.lease.end_of(entry.spec()).is_some_and(|end| end <= now) {
+            if matches!(entry.phase, TaskPhase::Up { .. }) && self.lease.end_of(entry.spec()).is_some_and(|end| end <= now) {
                 entry.stop(*number, Some(LAPSED.into()), calls);
             }
         }
@@ -326,11 +328,11 @@ impl TaskSupervisor {
     fn follow_demand(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.order.wanted && entry.spec().sleep_ms.is_some()) {
             match entry.phase {
-                Phase::Up { ready: true, .. } if self.demand.idle.contains(number) && entry.order.hold.is_none() => {
+                TaskPhase::Up { ready: true, .. } if self.demand.idle.contains(number) && entry.order.hold.is_none() => {
                     entry.fall_asleep(calls)
                 }
-                Phase::Asleep { has_image } if self.demand.called.contains(number) => {
-                    entry.phase = Phase::Waiting { until: now, has_image }
+                TaskPhase::Asleep { has_image } if self.demand.called.contains(number) => {
+                    entry.phase = TaskPhase::Waiting { until: now, has_image }
                 }
                 _ => {}
             }
@@ -342,22 +344,22 @@ impl TaskSupervisor {
         for (number, order) in self.orders.iter().filter(|(_, order)| order.wanted) {
             let Some(entry) = self.entries.get_mut(number) else { continue };
             match (entry.phase, order.hold) {
-                (Phase::Up { .. }, Some(Hold::Stop)) => {
+                (TaskPhase::Up { .. }, Some(TaskHold::Stop)) => {
                     entry.stop(*number, Some(HELD.into()), calls);
-                    (entry.held, entry.phase) = (true, Phase::Stopping { failed: false });
+                    (entry.held, entry.phase) = (true, TaskPhase::Stopping { failed: false });
                 }
-                (Phase::Up { since, ready }, hold) => {
+                (TaskPhase::Up { since, ready }, hold) => {
                     let continues = entry.paused == Some(true) && hold.is_none();
-                    entry.pause(*number, hold == Some(Hold::Pause), calls);
+                    entry.pause(*number, hold == Some(TaskHold::Pause), calls);
                     if continues && entry.health.is_checked() {
                         // A paused task cannot answer health checks. So forget its failures, and restart the grace period if the task is
                         // not ready yet.
                         entry.health.forgive();
-                        entry.phase = Phase::Up { since: if ready { since } else { now }, ready };
+                        entry.phase = TaskPhase::Up { since: if ready { since } else { now }, ready };
                     }
                 }
-                (Phase::Waiting { .. } | Phase::Fetching { .. }, Some(_)) => entry.phase = Phase::Held,
-                (Phase::Held, None) => entry.phase = Phase::Waiting { until: now, has_image: false },
+                (TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. }, Some(_)) => entry.phase = TaskPhase::Held,
+                (TaskPhase::Held, None) => entry.phase = TaskPhase::Waiting { until: now, has_image: false },
                 _ => {}
             }
         }
@@ -365,7 +367,7 @@ impl TaskSupervisor {
 
     fn pass_grace(&mut self, now: u64) {
         for entry in self.entries.values_mut() {
-            if let Phase::Up { since, .. } = entry.phase
+            if let TaskPhase::Up { since, .. } = entry.phase
                 && entry.ready_at().is_some_and(|at| at <= now)
             {
                 entry.become_ready(since);
@@ -374,7 +376,7 @@ impl TaskSupervisor {
     }
 
     fn send_secrets(&mut self, calls: &mut Vec<TaskCall>) {
-        let lacking = |(number, entry): (&TaskNumber, &mut Entry)| std::mem::take(&mut entry.lacks_secrets).then_some(*number);
+        let lacking = |(number, entry): (&TaskNumber, &mut SupervisedTask)| std::mem::take(&mut entry.lacks_secrets).then_some(*number);
         let numbers: Vec<TaskNumber> = self.entries.iter_mut().filter_map(lacking).collect();
         calls.extend(numbers.into_iter().map(|number| TaskCall::Secrets { number, secrets: self.secrets_of(number) }));
     }
@@ -382,7 +384,7 @@ impl TaskSupervisor {
     /// Ends tasks whose health checks have failed too often. The restart policy decides what follows.
     fn stop_unhealthy(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, entry) in &mut self.entries {
-            if let Phase::Up { since, ready } = entry.phase
+            if let TaskPhase::Up { since, ready } = entry.phase
                 && entry.may_be_unhealthy(ready)
                 && let Some(why) = entry.health.verdict(since, ready, now)
             {
@@ -397,31 +399,31 @@ impl TaskSupervisor {
 
     fn start(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, order) in &self.orders {
-            self.entries.entry(*number).or_insert_with(|| Entry::new(order.clone(), now));
+            self.entries.entry(*number).or_insert_with(|| SupervisedTask::new(order.clone(), now));
         }
         self.entries.values_mut().for_each(|entry| entry.waits_until = entry.waits_until.filter(|at| now < *at && !entry.has_slept));
         for (number, order) in &self.orders {
             let must_wait = must_wait(&self.entries, order);
             let Some(entry) = self.entries.get_mut(number) else { continue };
             match entry.phase {
-                Phase::Waiting { .. } if !order.wanted => entry.phase = Phase::Ended { failed: false },
-                Phase::Waiting { .. } if order.hold.is_some() => entry.phase = Phase::Held,
-                Phase::Waiting { .. } if must_wait && order.spec.container.is_none() => {}
-                Phase::Waiting { has_image: true, .. } if must_wait || !self.lease.lets_start(&order.spec, now) => {}
-                Phase::Waiting { until, has_image } if until <= now => match &order.spec.container {
+                TaskPhase::Waiting { .. } if !order.wanted => entry.phase = TaskPhase::Ended { failed: false },
+                TaskPhase::Waiting { .. } if order.hold.is_some() => entry.phase = TaskPhase::Held,
+                TaskPhase::Waiting { .. } if must_wait && order.spec.container.is_none() => {}
+                TaskPhase::Waiting { has_image: true, .. } if must_wait || !self.lease.lets_start(&order.spec, now) => {}
+                TaskPhase::Waiting { until, has_image } if until <= now => match &order.spec.container {
                     Some(container) if !has_image => {
-                        entry.phase = Phase::Fetching { percent: 0 };
+                        entry.phase = TaskPhase::Fetching { percent: 0 };
                         let image = container.image.clone();
-                        let login = secret::login(&self.secrets, &Project::of(&order.service), image.registry());
+                        let login = secret::login(&self.secrets, &ProjectName::of(&order.service), image.registry());
                         let (login, files) = (login.map(|(_, login)| login.clone()), container.file_images().collect());
                         calls.push(TaskCall::Fetch { number: *number, image, login, files });
                     }
                     _ => match secret::of_task(&order.service, &order.spec, &self.secrets) {
                         Ok(secrets) => {
-                            entry.phase = Phase::Starting;
+                            entry.phase = TaskPhase::Starting;
                             calls.push(TaskCall::Start { order: Box::new(order.clone()), restarts: entry.restarts, secrets });
                         }
-                        Err(why) => entry.handle_end(None, Noted::new(TaskNote::SecretUnusable, &String::from(why)), true, now),
+                        Err(why) => entry.handle_end(None, DetailedNote::new(TaskNote::SecretUnusable, &String::from(why)), true, now),
                     },
                 },
                 _ => {}
@@ -430,8 +432,8 @@ impl TaskSupervisor {
     }
 
     /// The current state of every task on this node.
-    pub fn seen(&self) -> Vec<TaskSeen> {
-        let seen = |entry: &Entry| {
+    pub fn seen(&self) -> Vec<TaskReport> {
+        let seen = |entry: &SupervisedTask| {
             let mut seen = entry.seen();
             if serves(&self.entries, seen.number) {
                 self.next_images.complete(&mut seen);
@@ -444,19 +446,19 @@ impl TaskSupervisor {
     /// The time at which `poll` must be called even without new input.
     pub fn deadline(&self) -> Option<u64> {
         let may_start = self.found && self.trusted && !self.has_moved_tasks();
-        let due = |entry: &Entry| match entry.phase {
+        let due = |entry: &SupervisedTask| match entry.phase {
             // The task has its image, so it waits only for the lease, or for another task.
-            Phase::Waiting { has_image, .. }
+            TaskPhase::Waiting { has_image, .. }
                 if (has_image || entry.spec().container.is_none()) && must_wait(&self.entries, &entry.order) =>
             {
                 entry.waits_until.filter(|_| may_start)
             }
-            Phase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() => None,
-            Phase::Waiting { until, .. } if may_start => Some(until),
-            Phase::Up { .. } if entry.drained_at.is_some() => entry.drained_at,
+            TaskPhase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() => None,
+            TaskPhase::Waiting { until, .. } if may_start => Some(until),
+            TaskPhase::Up { .. } if entry.drained_at.is_some() => entry.drained_at,
             _ => entry.ready_at().or_else(|| entry.unhealthy_at().filter(|_| self.trusted)),
         };
-        let up = self.entries.values().filter(|entry| matches!(entry.phase, Phase::Up { .. }));
+        let up = self.entries.values().filter(|entry| matches!(entry.phase, TaskPhase::Up { .. }));
         let lapses = up.filter_map(|entry| self.lease.end_of(entry.spec()));
         self.entries.values().filter_map(due).chain(lapses).chain(self.next_images.deadline(|task| serves(&self.entries, task))).min()
     }
@@ -464,8 +466,8 @@ impl TaskSupervisor {
 
 /// Whether a start would fail, and count against the task's restart policy: it shares the network of a task that does not run, or it comes
 /// `after` a service that is only just returning on this node, as after a boot.
-fn must_wait(entries: &BTreeMap<TaskNumber, Entry>, order: &TaskOrder) -> bool {
-    let is_returning = |(service, milestone): (&String, &Milestone)| {
+fn must_wait(entries: &BTreeMap<TaskNumber, SupervisedTask>, order: &TaskOrder) -> bool {
+    let is_returning = |(service, milestone): (&String, &WaitCondition)| {
         let mut tasks = entries.values().filter(|entry| entry.order.wanted && entry.order.service == *service).peekable();
         // A rollback can close a circle of services. None of them may wait then.
         tasks.peek().is_some() && tasks.all(|entry| entry.is_on_its_way_to(*milestone)) && !leads_back(entries, service, &order.service)
@@ -475,7 +477,7 @@ fn must_wait(entries: &BTreeMap<TaskNumber, Entry>, order: &TaskOrder) -> bool {
 }
 
 /// Whether the service `from` waits for `to`, directly or through other tasks of this node.
-fn leads_back(entries: &BTreeMap<TaskNumber, Entry>, from: &str, to: &str) -> bool {
+fn leads_back(entries: &BTreeMap<TaskNumber, SupervisedTask>, from: &str, to: &str) -> bool {
     let (mut open, mut seen) = (vec![from], BTreeSet::new());
     while let Some(service) = open.pop() {
         let awaited = entries.values().filter(|entry| entry.order.service == service).flat_map(|entry| entry.spec().awaited());
@@ -485,10 +487,12 @@ fn leads_back(entries: &BTreeMap<TaskNumber, Entry>, from: &str, to: &str) -> bo
 }
 
 /// Whether the task is up or asleep. An update then waits for the next image.
-fn serves(entries: &BTreeMap<TaskNumber, Entry>, task: TaskNumber) -> bool {
-    entries.get(&task).is_some_and(|entry| matches!(entry.phase, Phase::Up { .. } | Phase::FallingAsleep | Phase::Asleep { .. }))
+fn serves(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
+    entries
+        .get(&task)
+        .is_some_and(|entry| matches!(entry.phase, TaskPhase::Up { .. } | TaskPhase::FallingAsleep | TaskPhase::Asleep { .. }))
 }
 
-fn is_up(entries: &BTreeMap<TaskNumber, Entry>, task: TaskNumber) -> bool {
-    entries.get(&task).is_some_and(|entry| matches!(entry.phase, Phase::Up { .. }))
+fn is_up(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
+    entries.get(&task).is_some_and(|entry| matches!(entry.phase, TaskPhase::Up { .. }))
 }

@@ -1,13 +1,13 @@
 //! One task of this node: its current phase, and the decision whether to restart it when it ends.
 
-use super::{health::TaskHealth, task_note::Noted};
+use super::{health::TaskHealth, task_note::DetailedNote};
 use disco_model::{
-    network::table::Attachment,
+    network::table::NetworkAttachment,
     services::{
-        health::Milestone,
+        health::WaitCondition,
         service::{RestartPolicy, ServiceSpec},
-        sleep::{ASLEEP, Wakefulness},
-        task::{Exit, HeldFiles, TaskCall, TaskNumber, TaskOrder, TaskSeen, TaskState},
+        sleep::{ASLEEP, SleepState},
+        task::{HeldFiles, ProcessExit, TaskCall, TaskNumber, TaskOrder, TaskReport, TaskState},
         task_note::TaskNote,
     },
 };
@@ -17,9 +17,9 @@ pub const BACKOFF_MS_MAX: u64 = 60_000;
 /// After a task stays up for this long, its consecutive restarts are counted from zero again.
 pub const STEADY_AFTER_MS: u64 = 60_000;
 
-pub(super) struct Entry {
+pub(super) struct SupervisedTask {
     pub order: TaskOrder,
-    pub phase: Phase,
+    pub phase: TaskPhase,
     pub restarts: u32,
     /// Consecutive restarts, counted since the task last stayed up for `STEADY_AFTER_MS`.
     pub recent_restarts: u32,
@@ -32,15 +32,15 @@ pub(super) struct Entry {
     pub paused: Option<bool>,
     pub ports: BTreeMap<u16, u16>,
     pub listening: Option<Vec<u16>>,
-    pub exit: Option<Exit>,
-    pub error: Option<Noted>,
+    pub exit: Option<ProcessExit>,
+    pub error: Option<DetailedNote>,
     pub health: TaskHealth,
     /// True if the runtime has asked for the task's secrets, which it needs to run the task's health check.
     pub lacks_secrets: bool,
     /// The time at which a draining task must be stopped.
     pub drained_at: Option<u64>,
     pub held_files: Option<Vec<HeldFiles>>,
-    pub attachment: Option<Attachment>,
+    pub attachment: Option<NetworkAttachment>,
     /// The task has fallen asleep, and nothing has gone wrong since. It counts as running all that time.
     pub has_slept: bool,
     /// Until then, its first start under this daemon waits for the tasks of this node that it comes `after`.
@@ -48,7 +48,7 @@ pub(super) struct Entry {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum TaskPhase {
     /// No process runs. The task starts at `until`, if the orders still allow it. A container's image is fetched first.
     Waiting { until: u64, has_image: bool },
     /// `Fetch` was called and is not answered yet. `percent`: how much of the image has been fetched.
@@ -70,10 +70,10 @@ pub(super) enum Phase {
     Ended { failed: bool },
 }
 
-impl Entry {
-    pub(super) fn new(order: TaskOrder, now: u64) -> Entry {
-        let phase = Phase::Waiting { until: now, has_image: false };
-        Entry {
+impl SupervisedTask {
+    pub(super) fn new(order: TaskOrder, now: u64) -> SupervisedTask {
+        let phase = TaskPhase::Waiting { until: now, has_image: false };
+        SupervisedTask {
             waits_until: order.spec.after.as_ref().map(|_| now + order.spec.update.deadline_ms),
             order,
             phase,
@@ -101,30 +101,32 @@ impl Entry {
     }
 
     pub(super) fn runs(&self) -> bool {
-        matches!(self.phase, Phase::Starting | Phase::Up { .. } | Phase::Stopping { .. } | Phase::FallingAsleep)
+        matches!(self.phase, TaskPhase::Starting | TaskPhase::Up { .. } | TaskPhase::Stopping { .. } | TaskPhase::FallingAsleep)
     }
 
-    pub(super) fn seen(&self) -> TaskSeen {
+    pub(super) fn seen(&self) -> TaskReport {
         let state = match self.phase {
-            Phase::Up { .. } if self.paused == Some(true) => TaskState::Paused,
-            Phase::Held => TaskState::Held,
-            Phase::FallingAsleep | Phase::Asleep { .. } => TaskState::Running,
-            Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting | Phase::Up { .. } if self.has_slept => TaskState::Running,
-            Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting => TaskState::Starting,
-            Phase::Up { ready: false, .. } => TaskState::Starting,
-            Phase::Up { ready: true, .. } => TaskState::Running,
-            Phase::Stopping { .. } => TaskState::Stopping,
-            Phase::Ended { failed: false } => TaskState::Exited,
-            Phase::Ended { failed: true } => TaskState::Failed,
+            TaskPhase::Up { .. } if self.paused == Some(true) => TaskState::Paused,
+            TaskPhase::Held => TaskState::Held,
+            TaskPhase::FallingAsleep | TaskPhase::Asleep { .. } => TaskState::Running,
+            TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting | TaskPhase::Up { .. } if self.has_slept => {
+                TaskState::Running
+            }
+            TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting => TaskState::Starting,
+            TaskPhase::Up { ready: false, .. } => TaskState::Starting,
+            TaskPhase::Up { ready: true, .. } => TaskState::Running,
+            TaskPhase::Stopping { .. } => TaskState::Stopping,
+            TaskPhase::Ended { failed: false } => TaskState::Exited,
+            TaskPhase::Ended { failed: true } => TaskState::Failed,
         };
-        let fetched = if let Phase::Fetching { percent } = self.phase { Some(percent).filter(|_| !self.has_slept) } else { None };
+        let fetched = if let TaskPhase::Fetching { percent } = self.phase { Some(percent).filter(|_| !self.has_slept) } else { None };
         let (exit, ports) = (self.exit, self.ports.clone());
         let health = self.health.note(state == TaskState::Running);
         let note = self.error.as_ref().or(health).map(|noted| noted.note);
-        let (error, unhealthy) = (self.error.as_ref().map(Noted::sentence).unwrap_or_default(), health.map(Noted::sentence));
+        let (error, unhealthy) = (self.error.as_ref().map(DetailedNote::sentence).unwrap_or_default(), health.map(DetailedNote::sentence));
         let (number, restarts, pid, listening) = (self.order.number, self.restarts, self.pid, self.listening.clone());
         let held_files = self.held_files.clone();
-        TaskSeen {
+        TaskReport {
             number,
             state,
             exit,
@@ -146,33 +148,35 @@ impl Entry {
     /// why the task has failed, if it has.
     pub(super) fn stop(&mut self, number: TaskNumber, failure: Option<String>, calls: &mut Vec<TaskCall>) {
         self.pause(number, false, calls);
-        self.phase = Phase::Stopping { failed: failure.is_some() };
+        self.phase = TaskPhase::Stopping { failed: failure.is_some() };
         let (signal, timeout_ms) = (self.spec().stop_signal, self.spec().stop_timeout_ms);
         calls.push(TaskCall::Stop { number, signal, timeout_ms, failure, drains: self.drained_at.is_some() });
     }
 
     pub(super) fn fall_asleep(&mut self, calls: &mut Vec<TaskCall>) {
         self.stop(self.order.number, Some(ASLEEP.into()), calls);
-        self.phase = Phase::FallingAsleep;
+        self.phase = TaskPhase::FallingAsleep;
     }
 
     /// Handles the end of a task that was stopped for sleep. That is no failure, however the program has ended.
     pub(super) fn handle_asleep(&mut self) {
-        (self.phase, self.has_slept, self.paused) = (Phase::Asleep { has_image: self.runs() }, true, Some(false));
+        (self.phase, self.has_slept, self.paused) = (TaskPhase::Asleep { has_image: self.runs() }, true, Some(false));
         (self.exit, self.error, self.pid, self.recent_restarts, self.listening) = (None, None, 0, 0, None);
         self.ports.clear();
     }
 
-    pub(super) fn wakefulness(&self) -> Wakefulness {
+    pub(super) fn wakefulness(&self) -> SleepState {
         match self.phase {
-            Phase::FallingAsleep | Phase::Asleep { .. } => Wakefulness::Asleep,
-            Phase::Held | Phase::Ended { .. } | Phase::Stopping { failed: false } => Wakefulness::Down,
-            Phase::Up { ready: false, .. } if self.has_slept && self.health.is_checked() => Wakefulness::Waking,
-            Phase::Up { .. } => {
+            TaskPhase::FallingAsleep | TaskPhase::Asleep { .. } => SleepState::Asleep,
+            TaskPhase::Held | TaskPhase::Ended { .. } | TaskPhase::Stopping { failed: false } => SleepState::Down,
+            TaskPhase::Up { ready: false, .. } if self.has_slept && self.health.is_checked() => SleepState::Waking,
+            TaskPhase::Up { .. } => {
                 let listening = self.spec().has_own_network().then(|| self.listening.clone().unwrap_or_default());
-                Wakefulness::Awake { ports: self.ports.clone(), listening }
+                SleepState::Awake { ports: self.ports.clone(), listening }
             }
-            Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting | Phase::Stopping { failed: true } => Wakefulness::Waking,
+            TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting | TaskPhase::Stopping { failed: true } => {
+                SleepState::Waking
+            }
         }
     }
 
@@ -188,7 +192,7 @@ impl Entry {
     /// or if no process runs.
     pub(crate) fn ready_at(&self) -> Option<u64> {
         match self.phase {
-            Phase::Up { since, ready: false } if !self.health.is_checked() && !self.health.awaits_ports() => {
+            TaskPhase::Up { since, ready: false } if !self.health.is_checked() && !self.health.awaits_ports() => {
                 Some(since + self.spec().grace_ms)
             }
             _ => None,
@@ -198,7 +202,7 @@ impl Entry {
     /// The time at which the task is stopped unless it has become healthy by then.
     pub(crate) fn unhealthy_at(&self) -> Option<u64> {
         match self.phase {
-            Phase::Up { since, ready } if self.may_be_unhealthy(ready) => self.health.deadline(since, ready),
+            TaskPhase::Up { since, ready } if self.may_be_unhealthy(ready) => self.health.deadline(since, ready),
             _ => None,
         }
     }
@@ -209,7 +213,7 @@ impl Entry {
     }
 
     pub(crate) fn become_ready(&mut self, since: u64) {
-        self.phase = Phase::Up { since, ready: true };
+        self.phase = TaskPhase::Up { since, ready: true };
         self.error = None;
         self.exit = None;
     }
@@ -217,7 +221,7 @@ impl Entry {
     /// Handles the result of a health check.
     pub(super) fn checked(&mut self, failure: Option<&str>, now: u64) {
         // A check that began before the task was paused may end later.
-        let Phase::Up { since, ready } = self.phase else { return };
+        let TaskPhase::Up { since, ready } = self.phase else { return };
         if (self.paused == Some(true) || !self.health.is_checked()) && !self.health.awaits_ports() {
             return;
         }
@@ -230,38 +234,38 @@ impl Entry {
     /// Handles a task that was stopped, or not started, because its lease has expired. The task has not failed, so it starts again like a
     /// held task.
     pub(crate) fn handle_lapse(&mut self, now: u64) {
-        (self.held, self.phase) = (true, Phase::Stopping { failed: false });
-        self.handle_end(None, Noted::new(TaskNote::LeaseLapsed, ""), false, now);
+        (self.held, self.phase) = (true, TaskPhase::Stopping { failed: false });
+        self.handle_end(None, DetailedNote::new(TaskNote::LeaseLapsed, ""), false, now);
         if self.order.wanted {
-            self.error = Some(Noted::new(TaskNote::LeaseLapsed, ""));
+            self.error = Some(DetailedNote::new(TaskNote::LeaseLapsed, ""));
         }
     }
 
     /// Handles an end that was not the program's own, so the restart policy does not apply. The task starts again at `at`.
-    pub(super) fn handle_interruption(&mut self, exit: Option<Exit>, at: u64) {
-        (self.held, self.phase) = (true, Phase::Stopping { failed: false });
-        self.handle_end(exit, Noted::new(TaskNote::of_exit(exit.unwrap_or(Exit::Unknown)), ""), false, at);
+    pub(super) fn handle_interruption(&mut self, exit: Option<ProcessExit>, at: u64) {
+        (self.held, self.phase) = (true, TaskPhase::Stopping { failed: false });
+        self.handle_end(exit, DetailedNote::new(TaskNote::of_exit(exit.unwrap_or(ProcessExit::Unknown)), ""), false, at);
     }
 
     /// Whether the task is about to reach the milestone. A power cut counts as one restart; a task with more is not waited for.
-    pub(super) fn is_on_its_way_to(&self, milestone: Milestone) -> bool {
+    pub(super) fn is_on_its_way_to(&self, milestone: WaitCondition) -> bool {
         let is_coming = match (self.phase, milestone) {
-            (Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting, _) => true,
-            (Phase::Up { .. }, Milestone::Done) => true,
-            (Phase::Up { ready, .. }, Milestone::Healthy) => !ready,
+            (TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting, _) => true,
+            (TaskPhase::Up { .. }, WaitCondition::Done) => true,
+            (TaskPhase::Up { ready, .. }, WaitCondition::Healthy) => !ready,
             _ => false,
         };
         is_coming && self.restarts <= 1 && self.failed_fetches == 0 && !self.has_slept
     }
 
     /// Decides what happens next to a task that ended or could not be started.
-    pub(crate) fn handle_end(&mut self, exit: Option<Exit>, why: Noted, failed: bool, now: u64) {
-        if self.phase == Phase::FallingAsleep {
+    pub(crate) fn handle_end(&mut self, exit: Option<ProcessExit>, why: DetailedNote, failed: bool, now: u64) {
+        if self.phase == TaskPhase::FallingAsleep {
             return self.handle_asleep();
         }
         self.has_slept = false;
-        let steady = matches!(self.phase, Phase::Up { since, .. } if now.saturating_sub(since) >= STEADY_AFTER_MS);
-        let was_stopped = self.phase == Phase::Stopping { failed: false } || !self.order.wanted;
+        let steady = matches!(self.phase, TaskPhase::Up { since, .. } if now.saturating_sub(since) >= STEADY_AFTER_MS);
+        let was_stopped = self.phase == TaskPhase::Stopping { failed: false } || !self.order.wanted;
         (self.exit, self.error, self.pid) = (exit, Some(why), 0);
         self.ports.clear();
         self.listening = None;
@@ -279,17 +283,17 @@ impl Entry {
         self.phase = if held {
             // The hold may have been lifted before the process ended.
             self.error = None;
-            if self.order.hold.is_some() { Phase::Held } else { Phase::Waiting { until: now, has_image: false } }
+            if self.order.hold.is_some() { TaskPhase::Held } else { TaskPhase::Waiting { until: now, has_image: false } }
         } else if was_stopped {
             self.error = None;
-            Phase::Ended { failed: false }
+            TaskPhase::Ended { failed: false }
         } else if !restarts_again || restart.max.is_some_and(|max| self.recent_restarts >= max) {
-            Phase::Ended { failed }
+            TaskPhase::Ended { failed }
         } else {
             let wait = doubled(restart.backoff_ms, self.recent_restarts);
             self.recent_restarts += 1;
             self.restarts += 1;
-            Phase::Waiting { until: now + wait, has_image: false }
+            TaskPhase::Waiting { until: now + wait, has_image: false }
         };
     }
 }

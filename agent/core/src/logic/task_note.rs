@@ -5,14 +5,14 @@ use disco_model::{base::limits::EVENT_TEXT_BYTES_MAX, services::task_note::TaskN
 
 /// A note, with the words of the runner, the registry or the health check.
 #[derive(Clone)]
-pub(super) struct Noted {
+pub(super) struct DetailedNote {
     pub note: TaskNote,
     pub why: String,
 }
 
-impl Noted {
-    pub(super) fn new(note: TaskNote, why: &str) -> Noted {
-        Noted { note, why: bounded(why, EVENT_TEXT_BYTES_MAX) }
+impl DetailedNote {
+    pub(super) fn new(note: TaskNote, why: &str) -> DetailedNote {
+        DetailedNote { note, why: bounded(why, EVENT_TEXT_BYTES_MAX) }
     }
 
     pub(super) fn sentence(&self) -> String {

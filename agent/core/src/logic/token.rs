@@ -13,7 +13,7 @@ use disco_model::{
     base::ids::{AdminId, ClusterId, OperationId, RequestId},
     cluster::{
         admin::PublicKey,
-        token::{ShownToken, TokenKey},
+        token::{PresentedToken, TokenKey},
     },
     io::Keyring,
 };
@@ -30,7 +30,7 @@ pub(crate) fn launch_token(keyring: &Keyring, ca: &[u8], operation: OperationId)
 }
 
 /// Returns the launch operation that the token belongs to; `None` if the token was not made with this keyring.
-pub(crate) fn check_launch(keyring: &Keyring, cluster: ClusterId, shown: &ShownToken) -> Option<OperationId> {
+pub(crate) fn check_launch(keyring: &Keyring, cluster: ClusterId, shown: &PresentedToken) -> Option<OperationId> {
     let (epoch, index) = shown.launch.strip_prefix('l')?.split_once('.')?;
     let operation = OperationId { cluster, epoch: u32::from_str_radix(epoch, 16).ok()?, index: u64::from_str_radix(index, 16).ok()? };
     (key_of(&launch_secret(keyring, operation)) == shown.key).then_some(operation)
@@ -109,7 +109,7 @@ mod tests {
         let token = launch_token(&keyring(1), b"ca", operation);
         let key = key_of(token.rsplit('-').next().expect("has parts"));
         let check = |keyring: &Keyring, cluster, launch: &str| {
-            check_launch(keyring, ClusterId(cluster), &ShownToken::new(&format!("{launch}.secret"), key.clone()))
+            check_launch(keyring, ClusterId(cluster), &PresentedToken::new(&format!("{launch}.secret"), key.clone()))
         };
         assert_eq!(check(&keyring(1), 7, "l1.2a"), Some(operation));
         assert_eq!(check(&keyring(2), 7, "l1.2a"), None);

@@ -6,15 +6,15 @@
 
 /// When the last message was sent, and how soon the next one is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pulse {
+pub struct WatchdogTimer {
     limit_ms: u64,
     sent_ms: u64,
 }
 
-impl Pulse {
+impl WatchdogTimer {
     /// `limit_ms`: how long the service manager waits, counted from now.
-    pub fn new(limit_ms: u64, now_ms: u64) -> Pulse {
-        Pulse { limit_ms, sent_ms: now_ms }
+    pub fn new(limit_ms: u64, now_ms: u64) -> WatchdogTimer {
+        WatchdogTimer { limit_ms, sent_ms: now_ms }
     }
 
     /// Must be called whenever the node is awake. Returns whether to send a message now. If so, the message is counted as sent.
@@ -34,12 +34,12 @@ impl Pulse {
 
 #[cfg(test)]
 mod tests {
-    use super::Pulse;
+    use super::WatchdogTimer;
 
     /// Simulates one minute in which other work wakes the node every `busy_ms`. Returns the number of messages sent, and the number of
     /// extra wake-ups needed to send them.
     fn minute(limit_ms: u64, busy_ms: u64) -> (u32, u32) {
-        let mut pulse = Pulse::new(limit_ms, 0);
+        let mut pulse = WatchdogTimer::new(limit_ms, 0);
         let (mut sent, mut woken, mut busy_at) = (0, 0, busy_ms);
         loop {
             let now = busy_at.min(pulse.deadline());

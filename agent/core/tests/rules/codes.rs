@@ -1,20 +1,20 @@
 //! Tests that the state keeps codes where programs need them, and that its digest does not depend on wordings.
 
-use disco_core::logic::state::{Outcome, State};
+use disco_core::logic::state::{CommandOutcome, State};
 use disco_model::{
     base::ids::{NodeId, RequestId},
     command::{Command, Proposal},
     event::Event,
-    refusal::Reason,
+    refusal::RefusalReason,
     services::{
-        task::{TaskNumber, TaskSeen},
+        task::{TaskNumber, TaskReport},
         task_note::TaskNote,
     },
 };
 
 /// The code and the sentence of a refusal.
-pub fn refusal(outcome: Outcome) -> (&'static str, String) {
-    let Outcome::Refused { code, why, .. } = outcome else { panic!("not refused: {outcome:?}") };
+pub fn refusal(outcome: CommandOutcome) -> (&'static str, String) {
+    let CommandOutcome::Refused { code, why, .. } = outcome else { panic!("not refused: {outcome:?}") };
     (code, why)
 }
 
@@ -30,8 +30,8 @@ fn a_repeated_request_gets_the_same_reason_once_the_upgrade_is_finished() {
     for kind in [7, 8] {
         let (mut state, request) = (state(kind), Some(RequestId { client: 1, sequence: 1 }));
         let revoke = || Proposal { term: 1, request, fence: None, stamp_ms: 0, command: Command::TokenRevoke("t".into()) };
-        let refused = |reason| Outcome::Refused { code: "not_found", why: "no token `t`".into(), reason };
-        let reason = Some(Box::new(Reason::NoToken { token: "t".into() }));
+        let refused = |reason| CommandOutcome::Refused { code: "not_found", why: "no token `t`".into(), reason };
+        let reason = Some(Box::new(RefusalReason::NoToken { token: "t".into() }));
         assert_eq!(state.apply(2, 1, revoke()).1, refused(reason.clone()));
         assert_eq!(state.apply(3, 1, revoke()).1, refused(reason.filter(|_| kind == 8)));
     }
@@ -54,6 +54,6 @@ fn from_kind_8_on_members_may_word_events_differently() {
 
 #[test]
 fn a_report_with_a_note_is_of_kind_8() {
-    let seen = TaskSeen { note: Some(TaskNote::Failed), ..TaskSeen::pending(TaskNumber(1)) };
+    let seen = TaskReport { note: Some(TaskNote::Failed), ..TaskReport::pending(TaskNumber(1)) };
     assert_eq!(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] }.kind(), 8);
 }

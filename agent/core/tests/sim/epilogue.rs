@@ -19,7 +19,7 @@ use disco_core::logic::replica::Replica;
 use disco_model::{
     cluster::settings::{BelowMin, SettingsChange},
     command::Command,
-    query::Op,
+    query::WriteOp,
     services::{service::single_of, task::TaskNumber},
 };
 use std::collections::BTreeSet;
@@ -166,7 +166,7 @@ fn too_few_nodes(world: &mut World, below: BelowMin) {
     let change =
         |min_nodes, below_min| SettingsChange { min_nodes: Some(min_nodes), below_min: Some(below_min), ..SettingsChange::default() };
     let nodes = world.leader().and_then(|leader| world.replica(leader)).map_or(0, |replica| replica.state().nodes.len());
-    world.workload.admin.todo.push_back(Op::Command(Command::Configure(change(nodes as u32 + 1, below))));
+    world.workload.admin.todo.push_back(WriteOp::Command(Command::Configure(change(nodes as u32 + 1, below))));
     let end = world.now + HELD_WITHIN_MS;
     let mut held = 0;
     while held < 4 {
@@ -175,7 +175,7 @@ fn too_few_nodes(world: &mut World, below: BelowMin) {
         held = if running.is_empty() && world.workload.admin_is_idle() { held + 1 } else { 0 };
         assert!(world.now < end, "violation: tasks {running:?} still run below min_nodes ({below:?})");
     }
-    world.workload.admin.todo.push_back(Op::Command(Command::Configure(change(1, BelowMin::Keep))));
+    world.workload.admin.todo.push_back(WriteOp::Command(Command::Configure(change(1, BelowMin::Keep))));
     settle(world);
     let after = (placement(world, &moving), processes(world, &moving));
     assert!(before.0 == after.0, "violation: tasks moved while they were held: {:?} became {:?}", before.0, after.0);

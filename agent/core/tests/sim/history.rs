@@ -10,7 +10,7 @@ use crate::{
     services::containers::machines_with_data,
     world::{World, node::Process},
 };
-use disco_core::logic::{raft::Consensus, replica::Replica};
+use disco_core::logic::{raft::RaftNode, replica::Replica};
 use disco_model::{
     cluster::node::{NodeState, Role},
     machines::instance::InstanceState,
@@ -248,7 +248,7 @@ impl World {
         for node in state.nodes.values() {
             let host = self.host_of(node.id)?;
             let Some(there) = self.replica(host) else { return Some(format!("n{host} does not run")) };
-            let seat = there.consensus().map(Consensus::member);
+            let seat = there.consensus().map(RaftNode::member);
             if self.machines[host].disk.keyring.is_some() != seat.is_some() {
                 return Some(format!("n{host} has the seat {seat:?}; keyring: {}", seat.is_none()));
             }

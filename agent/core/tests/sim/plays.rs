@@ -6,7 +6,7 @@
 //! A *history* is one run of the simulator with one seed.
 
 use crate::{cluster::forks, counts::Counts, history, options::Options, rng::Rng, trace::Lines, world::World};
-use disco_core::logic::raft::Consensus;
+use disco_core::logic::raft::RaftNode;
 use disco_model::{
     base::ids::RequestId,
     cluster::{
@@ -15,7 +15,7 @@ use disco_model::{
     },
     command::Command,
     io::Input,
-    query::{Answer, Op, Query, Request, View},
+    query::{Answer, Query, QueryResult, Request, WriteOp},
 };
 
 pub const PLAYS: &[(&str, &str)] = &[
@@ -84,17 +84,17 @@ impl Stage {
             ["scale", nodes] => {
                 let nodes = number(nodes)? as u32;
                 self.world.workload.target = nodes;
-                self.write(Op::Command(Command::Scale(nodes)))
+                self.write(WriteOp::Command(Command::Scale(nodes)))
             }
             ["managers", count] => {
                 let managers = number(count)? as u32;
                 (self.world.workload.managers, self.world.workload.managers_most) = (managers, managers);
-                self.write(Op::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })))
+                self.write(WriteOp::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })))
             }
             // Sets the limit for launches per hour. The cluster stops launching machines when it reaches this limit.
             ["launches", most] => {
                 let most = number(most)? as u32;
-                self.write(Op::Command(Command::Configure(SettingsChange {
+                self.write(WriteOp::Command(Command::Configure(SettingsChange {
                     max_launches_per_hour: Some(most),
                     ..SettingsChange::default()
                 })))
@@ -111,12 +111,12 @@ impl Stage {
             ["remove", who] => {
                 let host = self.who(who)?;
                 let node = self.world.machines[host].identity.node;
-                self.write(Op::NodeRemove(node.to_string()))
+                self.write(WriteOp::NodeRemove(node.to_string()))
             }
             ["demote", who] => {
                 let host = self.who(who)?;
                 let node = self.world.machines[host].identity.node.to_string();
-                self.write(Op::NodePrefer { node, role: Role::Worker })
+                self.write(WriteOp::NodePrefer { node, role: Role::Worker })
             }
             ["recover"] => {
                 self.world.recover();
@@ -169,7 +169,7 @@ impl Stage {
                 self.world.network.isolate(host, &Vec::from_iter(0..100));
                 Ok(())
             }
-            ["keep", "machines"] => self.write(Op::Command(forks::keep_machines())),
+            ["keep", "machines"] => self.write(WriteOp::Command(forks::keep_machines())),
             [fault @ ("fork" | "damage"), words @ ..] => {
                 forks::perform(&mut self.world, fault, words);
                 Ok(())
@@ -188,13 +188,13 @@ impl Stage {
             }
             ["until", "leader"] => self.until("leader", |world| world.leader().is_some()),
             ["until", "joint"] => self.until("a joint configuration", |world| {
-                let group = world.leader().and_then(|leader| world.consensus(leader)).map(Consensus::membership);
+                let group = world.leader().and_then(|leader| world.consensus(leader)).map(RaftNode::membership);
                 group.is_some_and(|group| group.is_joint())
             }),
             ["until", "voters", count] => {
                 let count = number(count)? as usize;
                 self.until("group of this size", |world| {
-                    let group = world.leader().and_then(|leader| world.consensus(leader)).map(Consensus::membership);
+                    let group = world.leader().and_then(|leader| world.consensus(leader)).map(RaftNode::membership);
                     group.is_some_and(|group| !group.is_joint() && group.voters.len() == count)
                 })
             }
@@ -328,12 +328,12 @@ impl Stage {
     }
 
     /// Sends a write once, to the machine `host`, or to the leader if `host` is `None`.
-    fn ask(&mut self, host: Option<usize>, op: Op, patience_ms: u64) -> Option<Answer> {
+    fn ask(&mut self, host: Option<usize>, op: WriteOp, patience_ms: u64) -> Option<Answer> {
         let id = RequestId { client: 7, sequence: self.sequence };
         self.world.ask(host, Request::Write { id, op }, patience_ms)
     }
 
-    fn write(&mut self, op: Op) -> Result<(), String> {
+    fn write(&mut self, op: WriteOp) -> Result<(), String> {
         self.sequence += 1;
         let end = self.world.now + PATIENCE_MS;
         while self.world.now < end {
@@ -350,7 +350,7 @@ impl Stage {
         let end = self.world.now + PATIENCE_MS;
         while self.world.now < end {
             let request = Request::Read { stale: false, query: Query::KvGet(key.into()) };
-            if let Some(Answer::Read { view: View::Kv { value, .. }, .. }) = self.world.ask(None, request, 4_000) {
+            if let Some(Answer::Read { view: QueryResult::Kv { value, .. }, .. }) = self.world.ask(None, request, 4_000) {
                 let value = value.map(|value| String::from_utf8_lossy(&value).into_owned());
                 return if value.as_deref() == Some(expected) { Ok(()) } else { Err(format!("it is {value:?}")) };
             }
@@ -372,8 +372,8 @@ impl Stage {
     }
 }
 
-fn set(key: &str, value: &str) -> Op {
-    Op::Command(Command::KvSet { key: key.into(), value: value.into() })
+fn set(key: &str, value: &str) -> WriteOp {
+    WriteOp::Command(Command::KvSet { key: key.into(), value: value.into() })
 }
 
 fn number(word: &str) -> Result<u64, String> {

@@ -24,10 +24,10 @@ use disco_model::{
         node::{NodeState, Role},
         settings::SettingsChange,
     },
-    command::{Command, Joiner},
+    command::{Command, JoiningNode},
     io::Keyring,
-    projects::project::Project,
-    query::{Answer, Op, Principal, Request, Written},
+    projects::project::ProjectName,
+    query::{Answer, Principal, Request, WriteOp, WriteResult},
     volumes::volume::VolumeChange,
 };
 use std::{
@@ -74,8 +74,8 @@ pub struct Workload {
 #[derive(Default)]
 pub struct AdminDesk {
     sequence: u64,
-    pub todo: VecDeque<Op>,
-    current: Option<(u64, Op, u32)>,
+    pub todo: VecDeque<WriteOp>,
+    current: Option<(u64, WriteOp, u32)>,
 }
 
 impl Workload {
@@ -93,7 +93,7 @@ impl Workload {
             guests: Guests::new(options),
             ..Workload::default()
         };
-        workload.admin.todo.push_back(Op::Command(Command::Configure(SettingsChange {
+        workload.admin.todo.push_back(WriteOp::Command(Command::Configure(SettingsChange {
             managers: Some(options.managers),
             max_nodes: Some(max_nodes),
             max_launches_per_hour: Some(max_launches),
@@ -113,7 +113,7 @@ impl Workload {
 
     fn scale(&mut self, nodes: u32) {
         self.target = nodes;
-        self.admin.todo.push_back(Op::Command(Command::Scale(nodes)));
+        self.admin.todo.push_back(WriteOp::Command(Command::Scale(nodes)));
     }
 
     /// Lets the checks accept up to `instances` instances at the same time.
@@ -125,7 +125,7 @@ impl Workload {
     pub fn grow(&mut self, nodes: u32) {
         self.max_nodes = self.max_nodes.max(nodes);
         let change = SettingsChange { max_nodes: Some(self.max_nodes), ..SettingsChange::default() };
-        self.admin.todo.push_back(Op::Command(Command::Configure(change)));
+        self.admin.todo.push_back(WriteOp::Command(Command::Configure(change)));
         self.scale(nodes);
     }
 
@@ -180,7 +180,7 @@ impl Workload {
         self.patient = true;
         self.max_launches = launched + 40;
         let change = SettingsChange { max_launches_per_hour: Some(self.max_launches), min_nodes: Some(1), ..SettingsChange::default() };
-        self.admin.todo.push_back(Op::Command(Command::Configure(change)));
+        self.admin.todo.push_back(WriteOp::Command(Command::Configure(change)));
         self.scale(nodes);
     }
 }
@@ -189,8 +189,8 @@ impl World {
     pub fn begin_workload(&mut self) {
         self.ask_for_notices();
         if self.options.services && self.rng.chance(800) {
-            let files = self.write_modules(true, &Project::FIRST);
-            self.workload.admin.todo.push_back(Op::Command(Command::ModulesPut(files)));
+            let files = self.write_modules(true, &ProjectName::FIRST);
+            self.workload.admin.todo.push_back(WriteOp::Command(Command::ModulesPut(files)));
             if self.options.secrets {
                 self.apply_with_secret();
             }
@@ -226,15 +226,15 @@ impl World {
         }
         let to = self.any_host();
         let Some((_, mut op, tries)) = self.workload.admin.current.clone() else { return };
-        if let (Some(Mutant::ProjectForgottenOnTheWay), Op::Command(Command::Project { project, .. })) = (self.mutant, &mut op) {
-            *project = Project::FIRST;
+        if let (Some(Mutant::ProjectForgottenOnTheWay), WriteOp::Command(Command::Project { project, .. })) = (self.mutant, &mut op) {
+            *project = ProjectName::FIRST;
         }
-        if let (Some(Mutant::LabelsWithoutBounds), Op::TokenCreate { labels, .. }) = (self.mutant, &mut op) {
+        if let (Some(Mutant::LabelsWithoutBounds), WriteOp::TokenCreate { labels, .. }) = (self.mutant, &mut op) {
             *labels = None;
         }
         // Change only the request that is sent, because the checker needs the number of uses that the user wanted.
         let mut sent = op.clone();
-        if let (Some(Mutant::TokenGoodForTwo), Op::TokenCreate { uses, .. }) = (self.mutant, &mut sent) {
+        if let (Some(Mutant::TokenGoodForTwo), WriteOp::TokenCreate { uses, .. }) = (self.mutant, &mut sent) {
             *uses = 2;
         }
         let id = RequestId { client: ADMIN, sequence: self.workload.admin.sequence };
@@ -253,14 +253,14 @@ impl World {
             let known: Vec<NodeId> = self.hosts().iter().map(|host| self.machines[*host].identity.node).collect();
             if let Some(node) = self.rng.pick(&known).copied() {
                 self.counts.add(Count::NodeRemovals);
-                self.workload.admin.todo.push_back(Op::NodeRemove(node.to_string()));
+                self.workload.admin.todo.push_back(WriteOp::NodeRemove(node.to_string()));
             }
         } else if due(self, self.options.prefer_every_ms) {
             self.counts.add(Count::Preferences);
             let known: Vec<NodeId> = self.hosts().iter().map(|host| self.machines[*host].identity.node).collect();
             if let Some(node) = self.rng.pick(&known).copied() {
                 let role = if self.rng.chance(500) { Role::Manager } else { Role::Worker };
-                self.workload.admin.todo.push_back(Op::NodePrefer { node: node.to_string(), role });
+                self.workload.admin.todo.push_back(WriteOp::NodePrefer { node: node.to_string(), role });
             }
         } else if due(self, self.options.managers_every_ms) {
             self.counts.add(Count::ManagersChanged);
@@ -270,11 +270,11 @@ impl World {
             self.workload
                 .admin
                 .todo
-                .push_back(Op::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })));
+                .push_back(WriteOp::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })));
         } else if due(self, self.options.rotate_every_ms) {
             self.rotate_ca();
         } else if due(self, 4 * self.options.upgrade_every_ms) {
-            self.workload.admin.todo.push_back(Op::UpgradeFinish);
+            self.workload.admin.todo.push_back(WriteOp::UpgradeFinish);
         } else if self.options.secrets && due(self, self.options.whim_every_ms) {
             if self.rng.chance(500) { self.whim_of_secrets() } else { self.apply_with_secret() }
         } else if self.options.services && due(self, self.options.whim_every_ms) {
@@ -297,21 +297,21 @@ impl World {
             return;
         }
         match answer {
-            Some(Answer::Written { result: Written::TokenCreated { token, .. }, .. }) => {
+            Some(Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. }) => {
                 self.counts.add(Count::TokensMade);
                 if crate::cluster::time::expires_soon(&op) {
                     self.short_token_made(&token);
-                } else if let Op::TokenCreate { uses, .. } = op {
+                } else if let WriteOp::TokenCreate { uses, .. } = op {
                     self.guest_arrives(&token, uses);
                 }
                 self.workload.admin.current = None;
             }
             Some(Answer::Written { .. }) => {
                 match op {
-                    Op::Command(Command::CaAdvance { from, .. }) => self.count_stage(from),
-                    Op::Command(Command::AdminRevoke { .. }) => self.counts.add(Count::AdminsRevoked),
-                    Op::SecretSet { .. } => self.counts.add(Count::SecretsSet),
-                    Op::Command(Command::Volume(VolumeChange::Remove { .. })) => self.counts.add(Count::VolumesRemoved),
+                    WriteOp::Command(Command::CaAdvance { from, .. }) => self.count_stage(from),
+                    WriteOp::Command(Command::AdminRevoke { .. }) => self.counts.add(Count::AdminsRevoked),
+                    WriteOp::SecretSet { .. } => self.counts.add(Count::SecretsSet),
+                    WriteOp::Command(Command::Volume(VolumeChange::Remove { .. })) => self.counts.add(Count::VolumesRemoved),
                     _ => {}
                 }
                 self.workload.admin.current = None;
@@ -323,19 +323,19 @@ impl World {
                 if has_volumes {
                     self.counts.add(Count::KeptForVolumes);
                 }
-                if has_volumes && self.workload.patient && matches!(op, Op::Command(Command::Scale(_))) {
+                if has_volumes && self.workload.patient && matches!(op, WriteOp::Command(Command::Scale(_))) {
                     self.keep_machines();
                 }
-                if let (true, Op::Command(Command::Project { project, .. })) = (not_yet, &op) {
+                if let (true, WriteOp::Command(Command::Project { project, .. })) = (not_yet, &op) {
                     self.workload.folders.remove(project);
                 }
                 let may = matches!(
                     op,
-                    Op::NodeRemove(_)
-                        | Op::NodePrefer { .. }
-                        | Op::CaRotate(_)
-                        | Op::Command(Command::CaAdvance { .. })
-                        | Op::Command(Command::AdminRevoke { .. })
+                    WriteOp::NodeRemove(_)
+                        | WriteOp::NodePrefer { .. }
+                        | WriteOp::CaRotate(_)
+                        | WriteOp::Command(Command::CaAdvance { .. })
+                        | WriteOp::Command(Command::AdminRevoke { .. })
                 );
                 let may =
                     may || not_yet || has_volumes || crate::services::changes::is_whim(&op) || crate::projects::secrets::is_removal(&op);
@@ -344,9 +344,9 @@ impl World {
             }
             _ if tries >= TRIES_MAX
                 && !self.workload.patient
-                && !matches!(op, Op::Command(Command::Configure(_)) | Op::Command(Command::Scale(_))) =>
+                && !matches!(op, WriteOp::Command(Command::Configure(_)) | WriteOp::Command(Command::Scale(_))) =>
             {
-                if matches!(op, Op::TokenCreate { .. }) {
+                if matches!(op, WriteOp::TokenCreate { .. }) {
                     self.workload.guests.given_up();
                 }
                 self.workload.admin.current = None;
@@ -391,9 +391,9 @@ impl World {
         }
     }
 
-    pub fn joiner(&self, host: usize) -> Joiner {
+    pub fn joiner(&self, host: usize) -> JoiningNode {
         let machine = &self.machines[host];
-        Joiner {
+        JoiningNode {
             id: machine.identity.node,
             name: machine.name(),
             address: machine.present_address().clone(),

@@ -1,6 +1,6 @@
 //! Facts that programs decide on: a stable code with named fields.
 //!
-//! Problems, task notes, plan lines and refusals are enums, declared with `coded!`. [`Coded`] is the form in which they leave the node: a
+//! Problems, task notes, plan lines and refusals are enums, declared with `coded!`. [`CodeWithFields`] is the form in which they leave the node: a
 //! reader skips the codes and fields that it does not know, so a later release can add both. `docs/json.md` lists them all. The sentence for
 //! people is not part of it, and may change.
 
@@ -14,32 +14,32 @@ pub const OTHER: &str = "other";
 pub type Codes = &'static [(&'static str, &'static [&'static str])];
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Coded {
+pub struct CodeWithFields {
     #[n(0)]
     pub code: String,
     #[n(1)]
-    pub fields: Vec<(String, Value)>,
+    pub fields: Vec<(String, FieldValue)>,
 }
 
-impl Coded {
-    pub fn new(code: &str) -> Coded {
-        Coded { code: code.into(), fields: Vec::new() }
+impl CodeWithFields {
+    pub fn new(code: &str) -> CodeWithFields {
+        CodeWithFields { code: code.into(), fields: Vec::new() }
     }
 
     /// Adds a field.
-    pub fn with(mut self, name: &str, field: &dyn Field) -> Coded {
+    pub fn with(mut self, name: &str, field: &dyn Field) -> CodeWithFields {
         self.fields.push((name.into(), field.value()));
         self
     }
 
-    /// A missing field counts as [`Value::Unknown`].
-    pub fn field(&self, name: &str) -> &Value {
-        self.fields.iter().find(|(known, _)| known == name).map_or(&Value::Unknown, |(_, value)| value)
+    /// A missing field counts as [`FieldValue::Unknown`].
+    pub fn field(&self, name: &str) -> &FieldValue {
+        self.fields.iter().find(|(known, _)| known == name).map_or(&FieldValue::Unknown, |(_, value)| value)
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Value {
+pub enum FieldValue {
     #[n(0)]
     Unknown,
     #[n(1)]
@@ -54,10 +54,10 @@ pub enum Value {
 
 /// A type that a field may have.
 pub trait Field {
-    fn value(&self) -> Value;
+    fn value(&self) -> FieldValue;
 
     /// `None`: the value has another type.
-    fn read(value: &Value) -> Option<Self>
+    fn read(value: &FieldValue) -> Option<Self>
     where
         Self: Sized;
 }
@@ -65,12 +65,12 @@ pub trait Field {
 macro_rules! fields {
     ($($type:ty: $variant:ident),*) => {$(
         impl Field for $type {
-            fn value(&self) -> Value {
-                Value::$variant(Clone::clone(self))
+            fn value(&self) -> FieldValue {
+                FieldValue::$variant(Clone::clone(self))
             }
 
-            fn read(value: &Value) -> Option<Self> {
-                if let Value::$variant(inner) = value { Some(Clone::clone(inner)) } else { None }
+            fn read(value: &FieldValue) -> Option<Self> {
+                if let FieldValue::$variant(inner) = value { Some(Clone::clone(inner)) } else { None }
             }
         }
     )*};
@@ -80,11 +80,11 @@ fields!(String: Text, i64: Number, bool: Flag, Vec<String>: Texts);
 macro_rules! numbers {
     ($($type:ty),*) => {$(
         impl Field for $type {
-            fn value(&self) -> Value {
-                Value::Number(i128::try_from(*self).map_or(i64::MAX, |number| number.min(i64::MAX.into()) as i64))
+            fn value(&self) -> FieldValue {
+                FieldValue::Number(i128::try_from(*self).map_or(i64::MAX, |number| number.min(i64::MAX.into()) as i64))
             }
 
-            fn read(value: &Value) -> Option<Self> {
+            fn read(value: &FieldValue) -> Option<Self> {
                 i64::read(value)?.try_into().ok()
             }
         }
@@ -93,12 +93,12 @@ macro_rules! numbers {
 numbers!(u16, u32, u64, usize, i32);
 
 impl<T: Field> Field for Option<T> {
-    fn value(&self) -> Value {
-        self.as_ref().map_or(Value::Unknown, T::value)
+    fn value(&self) -> FieldValue {
+        self.as_ref().map_or(FieldValue::Unknown, T::value)
     }
 
-    fn read(value: &Value) -> Option<Self> {
-        if *value == Value::Unknown { Some(None) } else { T::read(value).map(Some) }
+    fn read(value: &FieldValue) -> Option<Self> {
+        if *value == FieldValue::Unknown { Some(None) } else { T::read(value).map(Some) }
     }
 }
 
@@ -118,14 +118,14 @@ macro_rules! coded {
         impl $name {
             pub const CODES: $crate::base::codes::Codes = &[$(($code, &[$($(stringify!($field)),*)?])),*];
 
-            pub fn coded(&self) -> $crate::base::codes::Coded {
+            pub fn coded(&self) -> $crate::base::codes::CodeWithFields {
                 match self {
-                    $($name::$variant $({ $($field),* })? => $crate::base::codes::Coded::new($code)$($(.with(stringify!($field), $field))*)?,)*
+                    $($name::$variant $({ $($field),* })? => $crate::base::codes::CodeWithFields::new($code)$($(.with(stringify!($field), $field))*)?,)*
                 }
             }
 
             /// `None`: this build does not know the code, or a field is missing.
-            pub fn read(coded: &$crate::base::codes::Coded) -> Option<$name> {
+            pub fn read(coded: &$crate::base::codes::CodeWithFields) -> Option<$name> {
                 Some(match coded.code.as_str() {
                     $($code => $name::$variant $({ $($field: $crate::base::codes::Field::read(coded.field(stringify!($field)))?),* })?,)*
                     _ => return None,
@@ -156,7 +156,7 @@ mod tests {
         assert_eq!(Sample::CODES[1], ("full", ["name", "max", "why"].as_slice()));
         assert_eq!(Sample::read(&full.coded().with("later", &true)), Some(full));
         assert_eq!(Sample::read(&Sample::Plain.coded()), Some(Sample::Plain));
-        assert_eq!(Sample::read(&Coded::new("later")), None);
-        assert_eq!(Sample::read(&Coded::new("full")), None, "its fields are missing");
+        assert_eq!(Sample::read(&CodeWithFields::new("later")), None);
+        assert_eq!(Sample::read(&CodeWithFields::new("full")), None, "its fields are missing");
     }
 }

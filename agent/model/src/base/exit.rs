@@ -3,7 +3,7 @@
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Exit {
+pub enum ProcessExit {
     #[n(0)]
     Code(#[n(0)] i32),
     #[n(1)]

@@ -106,7 +106,7 @@ pub struct RequestId {
 
 /// Connects an `Input::Request` with the `Effect::Reply` that answers it. Local to one process, never on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct RequestTicket(pub u64);
 
 /// Monotonic time and wall time in milliseconds, as read by the driver. `wall` counts from 1970.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,7 @@
 
 use crate::{
     base::ids::{AdminId, NodeId},
-    projects::{permissions::Rights, project::Project},
+    projects::{permissions::Permissions, project::ProjectName},
 };
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -51,29 +51,29 @@ pub struct AdminRecord {
     /// What the newest certificate allows (kind 8). `None`: an earlier release has issued it. That release did not record this, and all its
     /// certificates can do everything in the end.
     #[n(7)]
-    pub scope: Option<Scope>,
+    pub scope: Option<AdminScope>,
 }
 
 impl AdminRecord {
     /// Whether this may be somebody who can issue certificates.
     pub fn may_administer(&self) -> bool {
-        matches!(self.scope, None | Some(Scope::Admin))
+        matches!(self.scope, None | Some(AdminScope::Admin))
     }
 }
 
 /// What a certificate allows.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Scope {
+pub enum AdminScope {
     #[n(0)]
     Admin,
     #[n(1)]
-    Deploy(#[n(0)] Project, #[n(1)] Rights),
+    Deploy(#[n(0)] ProjectName, #[n(1)] Permissions),
     /// Monitoring.
     #[n(2)]
     Read,
 }
 
-impl Scope {
+impl AdminScope {
     /// The kind of command from which on certificates have a scope, and modules have rights.
     pub const KIND: u32 = 8;
 }
@@ -85,7 +85,7 @@ pub struct PublicKey(#[cbor(n(0), with = "minicbor::bytes")] pub Vec<u8>);
 
 /// The client that asks for an administrator's certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Issuer {
+pub enum CertificateRequester {
     /// The owner of this node, connected through its control.sock.
     #[n(0)]
     Socket(#[n(0)] NodeId),

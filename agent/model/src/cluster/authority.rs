@@ -13,7 +13,7 @@ use minicbor::{Decode, Encode};
 /// The progress of the replacement. Each stage after the first begins when every node has reported that it is ready for that stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Stage {
+pub enum RotationStage {
     /// Nodes learn to trust the new CA.
     #[n(0)]
     Introduced,
@@ -25,32 +25,32 @@ pub enum Stage {
     Showing,
 }
 
-impl Stage {
+impl RotationStage {
     pub fn as_str(self) -> &'static str {
         match self {
-            Stage::Introduced => "introduced",
-            Stage::Certifying => "certifying",
-            Stage::Showing => "showing",
+            RotationStage::Introduced => "introduced",
+            RotationStage::Certifying => "certifying",
+            RotationStage::Showing => "showing",
         }
     }
 }
 
 /// The replicated record of the CA replacement in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Rotation {
+pub struct CaRotation {
     /// The certificate (DER) of the inactive CA. Before `Showing`, that is the new CA; from `Showing` on, it is the old CA.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub ca: Vec<u8>,
     #[n(1)]
-    pub stage: Stage,
+    pub stage: RotationStage,
 }
 
 /// The CAs that a node must trust, and which of them must sign the node's certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Authorities {
+pub struct TrustedCas {
     /// CA certificates (DER), newest last. Empty if this node does not know them (yet).
     #[n(0)]
-    pub trusted: Vec<Certificate>,
+    pub trusted: Vec<CaCertificate>,
     /// Whether the node needs a second certificate, signed by the last CA in `trusted`.
     #[n(1)]
     pub certify: bool,
@@ -69,7 +69,7 @@ pub struct Authorities {
 /// The certificate of a CA, DER.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
-pub struct Certificate(#[cbor(n(0), with = "minicbor::bytes")] pub Vec<u8>);
+pub struct CaCertificate(#[cbor(n(0), with = "minicbor::bytes")] pub Vec<u8>);
 
 /// The status of a node's certificates. Each value is the mark of a CA: the first eight bytes of its certificate's SHA-256.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -87,7 +87,7 @@ pub struct CertificateStatus {
 
 /// The new CA's keys. They replace the keys in a keyring once the new CA takes over.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub struct NextKeys {
+pub struct NextCaKeys {
     /// The new CA's certificate, DER.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub ca: Vec<u8>,
@@ -102,7 +102,7 @@ pub struct NextKeys {
     pub term: u64,
 }
 
-impl core::fmt::Debug for NextKeys {
+impl core::fmt::Debug for NextCaKeys {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.write_str("NextKeys(..)")
     }

@@ -1,11 +1,11 @@
 //! What a node finds when it tests itself. The leader keeps these in memory only, because a node with a full disk must be able to say so.
 
-use crate::{problem::Problem, services::runner::Resident};
+use crate::{problem::Problem, services::runner::ResidentProcess};
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Condition {
+pub enum NodeCondition {
     /// See `limits::DISK_FULL_PERCENT`.
     #[n(0)]
     DiskFull {
@@ -28,7 +28,7 @@ pub enum Condition {
     #[n(2)]
     ProcessFails {
         #[n(0)]
-        role: Resident,
+        role: ResidentProcess,
         #[n(1)]
         why: String,
     },
@@ -85,8 +85,8 @@ pub struct DiskState {
 
 /// How the cluster makes room on a node's disk, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum RoomStep {
-    /// Only an event: see [`Condition::RoomFreed`].
+pub enum DiskCleanupStep {
+    /// Only an event: see [`NodeCondition::RoomFreed`].
     #[n(0)]
     Freed(#[n(0)] u64),
     /// Forgets the oldest version that has images of its own.
@@ -97,44 +97,45 @@ pub enum RoomStep {
     Copies,
 }
 
-impl Condition {
+impl NodeCondition {
     /// Whether no task can start on the node.
     pub fn stops_tasks(&self) -> bool {
         matches!(
             self,
-            Condition::DiskFails { disk: NodeDisk { is_system: true, .. }, .. } | Condition::ProcessFails { role: Resident::Runner, .. }
+            NodeCondition::DiskFails { disk: NodeDisk { is_system: true, .. }, .. }
+                | NodeCondition::ProcessFails { role: ResidentProcess::Runner, .. }
         )
     }
 
     /// Whether new tasks should prefer other nodes.
     pub fn is_system_disk_full(&self) -> bool {
-        matches!(self, Condition::DiskFull { disk: NodeDisk { is_system: true, .. }, .. })
+        matches!(self, NodeCondition::DiskFull { disk: NodeDisk { is_system: true, .. }, .. })
     }
 
     /// The texts in it, which a leader must bound.
     pub fn texts(&mut self) -> impl Iterator<Item = &mut String> {
         let (first, second) = match self {
-            Condition::DiskFull { disk, .. } => (Some(&mut disk.name), None),
-            Condition::DiskFails { disk, why } => (Some(&mut disk.name), Some(why)),
-            Condition::ProcessFails { why, .. }
-            | Condition::PortClosed(why)
-            | Condition::StoreDamaged(why)
-            | Condition::NetworkBlocked(why) => (Some(why), None),
-            Condition::RoomWanted(_) | Condition::RoomFreed(_) => (None, None),
+            NodeCondition::DiskFull { disk, .. } => (Some(&mut disk.name), None),
+            NodeCondition::DiskFails { disk, why } => (Some(&mut disk.name), Some(why)),
+            NodeCondition::ProcessFails { why, .. }
+            | NodeCondition::PortClosed(why)
+            | NodeCondition::StoreDamaged(why)
+            | NodeCondition::NetworkBlocked(why) => (Some(why), None),
+            NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => (None, None),
         };
         first.into_iter().chain(second)
     }
 
     pub fn problem(self, node: String) -> Option<Problem> {
         Some(match self {
-            Condition::DiskFull { disk, lacks_inodes: true, .. } => Problem::NodeInodesFull { node, disk: disk.name },
-            Condition::DiskFull { disk, free, .. } => Problem::NodeDiskFull { node, free, disk: Some(disk.name) },
-            Condition::DiskFails { disk, why } => Problem::NodeDiskFails { node, disk: disk.name, why },
-            Condition::ProcessFails { role, why } => Problem::NodeProcessFails { node, process: role.name().into(), why },
-            Condition::PortClosed(why) => Problem::NodePortClosed { node, why },
-            Condition::StoreDamaged(why) => Problem::NodeStoreDamaged { node, why },
-            Condition::NetworkBlocked(why) => Problem::NodeNetworkFails { node, why },
-            Condition::RoomWanted(_) | Condition::RoomFreed(_) => return None,
+            NodeCondition::DiskFull { disk, lacks_inodes: true, .. } => Problem::NodeInodesFull { node, disk: disk.name },
+            NodeCondition::DiskFull { disk, free, .. } => Problem::NodeDiskFull { node, free, disk: Some(disk.name) },
+            NodeCondition::DiskFails { disk, why } => Problem::NodeDiskFails { node, disk: disk.name, why },
+            NodeCondition::ProcessFails { role, why } => Problem::NodeProcessFails { node, process: role.name().into(), why },
+            NodeCondition::PortClosed(why) => Problem::NodePortClosed { node, why },
+            NodeCondition::StoreDamaged(why) => Problem::NodeStoreDamaged { node, why },
+            NodeCondition::NetworkBlocked(why) => Problem::NodeNetworkFails { node, why },
+            NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => return None,
         })
     }
 }

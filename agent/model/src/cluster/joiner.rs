@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 
 /// A node that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Joiner {
+pub struct JoiningNode {
     /// Derived from `public_key`.
     #[n(0)]
     pub id: NodeId,

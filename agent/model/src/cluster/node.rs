@@ -1,6 +1,6 @@
 //! A node in the replicated state.
 
-use super::{authority::CertificateStatus, share::Offer};
+use super::{authority::CertificateStatus, share::ShareOffer};
 use crate::base::{
     ids::{MemberId, NodeId},
     limits::ADDRESS_BYTES_MAX,
@@ -77,17 +77,17 @@ pub struct NodeRecord {
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
     /// Set if the node watches a Docker (kind 8).
     #[n(24)]
-    pub docker: Option<Box<crate::services::docker::DockerSeen>>,
+    pub docker: Option<Box<crate::services::docker::DockerObservation>>,
     /// Its processor, as Rust names it (kind 8).
     #[n(21)]
     pub architecture: Option<String>,
     /// Kind 8.
     #[n(23)]
-    pub offer: Option<Box<Offer>>,
+    pub offer: Option<Box<ShareOffer>>,
 }
 
 impl NodeRecord {
-    pub fn offer(&self) -> Offer {
+    pub fn offer(&self) -> ShareOffer {
         self.offer.as_deref().copied().unwrap_or_default()
     }
 }

@@ -5,27 +5,27 @@ use alloc::{collections::BTreeMap, string::String, vec::Vec};
 
 /// A problem as a notice shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct NoticeLine {
     /// The subject, like `node n2 lost`. It stays the same until the problem ends, whereas numbers and reasons in `text` may change.
     pub about: String,
     /// One sentence for the user.
     pub text: String,
 }
 
-impl From<&crate::problem::Problem> for Line {
+impl From<&crate::problem::Problem> for NoticeLine {
     fn from(problem: &crate::problem::Problem) -> Self {
         Self::new(problem.about(), alloc::format!("{problem}"))
     }
 }
 
-impl Line {
-    pub fn new(about: impl Into<String>, text: impl Into<String>) -> Line {
-        Line { about: about.into(), text: text.into() }
+impl NoticeLine {
+    pub fn new(about: impl Into<String>, text: impl Into<String>) -> NoticeLine {
+        NoticeLine { about: about.into(), text: text.into() }
     }
 }
 
 /// The problems that were posted and have not ended since. Maps each problem's subject to its text.
-pub type Posted = BTreeMap<String, String>;
+pub type PostedProblems = BTreeMap<String, String>;
 
 /// One message to the address in the cluster's `notify` option.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,8 +34,8 @@ pub struct Notice {
     pub cluster: String,
     /// True if nothing has been posted to this address before.
     pub is_first: bool,
-    pub begun: Vec<Line>,
-    pub ended: Vec<Line>,
+    pub begun: Vec<NoticeLine>,
+    pub ended: Vec<NoticeLine>,
     /// The number of additional new problems that did not fit into the list of posted problems.
     pub more: usize,
 }

@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 
 /// What a node stores about its programs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Programs {
+pub struct InstalledPrograms {
     /// The program that the machine's service manager starts.
     #[n(0)]
     pub installed: String,
@@ -19,14 +19,14 @@ pub struct Programs {
     #[n(2)]
     pub before: Option<String>,
     #[n(3)]
-    pub trial: Option<Trial>,
+    pub trial: Option<UpgradeTrial>,
     /// The last program that was tried and not confirmed.
     #[n(4)]
     pub returned: Option<Returned>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Trial {
+pub struct UpgradeTrial {
     #[n(0)]
     pub program: String,
     /// The process exits after this many seconds, unless the program has been confirmed by then.
@@ -52,19 +52,19 @@ pub struct Returned {
 
 /// The program to run when the node starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Start {
+pub struct StartupProgram {
     pub program: String,
     /// Set if the program is on trial. The process must end after this many seconds, unless the program is confirmed by then.
     pub within_s: Option<u32>,
 }
 
-impl Programs {
+impl InstalledPrograms {
     /// Records which program is installed now. If an administrator has replaced the installed program since the last start, the replacement
     /// will run. The program that ran until then stays on disk.
     pub fn installed_is(&mut self, digest: &str) {
         if self.installed != digest {
             let before = Some(self.proven()).filter(|proven| !proven.is_empty() && *proven != digest).map(ToString::to_string);
-            *self = Programs { installed: digest.to_string(), before, ..Programs::default() };
+            *self = InstalledPrograms { installed: digest.to_string(), before, ..InstalledPrograms::default() };
         }
     }
 
@@ -75,24 +75,24 @@ impl Programs {
 
     /// Returns the program to start now, and records that a trial has begun. The caller must store `self` durably before it starts the
     /// program, because each trial is started only once.
-    pub fn next_start(&mut self) -> Start {
+    pub fn next_start(&mut self) -> StartupProgram {
         match &mut self.trial {
             Some(trial) if !trial.begun => {
                 trial.begun = true;
-                Start { program: trial.program.clone(), within_s: Some(trial.within_s) }
+                StartupProgram { program: trial.program.clone(), within_s: Some(trial.within_s) }
             }
             Some(_) => {
                 self.give_up("its process ended before it was confirmed");
-                Start { program: self.proven().to_string(), within_s: None }
+                StartupProgram { program: self.proven().to_string(), within_s: None }
             }
-            None => Start { program: self.proven().to_string(), within_s: None },
+            None => StartupProgram { program: self.proven().to_string(), within_s: None },
         }
     }
 
     /// Makes the next start run this program on trial.
     pub fn try_next(&mut self, program: &str, within_s: u32, before_knows: u32, returns: bool) {
         self.returned = None;
-        self.trial = Some(Trial { program: program.to_string(), within_s, begun: false, before_knows, returns });
+        self.trial = Some(UpgradeTrial { program: program.to_string(), within_s, begun: false, before_knows, returns });
     }
 
     /// Confirms that the program on trial works, so that every later start runs it. If the trial was a rollback, `before` is cleared.
@@ -122,14 +122,14 @@ impl Programs {
 mod tests {
     use super::*;
 
-    fn programs() -> Programs {
-        let mut programs = Programs::default();
+    fn programs() -> InstalledPrograms {
+        let mut programs = InstalledPrograms::default();
         programs.installed_is("one");
         programs
     }
 
-    fn start(program: &str, within_s: Option<u32>) -> Start {
-        Start { program: program.into(), within_s }
+    fn start(program: &str, within_s: Option<u32>) -> StartupProgram {
+        StartupProgram { program: program.into(), within_s }
     }
 
     #[test]

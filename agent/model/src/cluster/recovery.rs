@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 /// The answer of one remaining manager: where its log ends, and which managers it cannot reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Survivor<Id> {
+pub struct SurvivingManager<Id> {
     pub node: Id,
     pub last_term: u64,
     pub last_index: u64,
@@ -15,7 +15,7 @@ pub struct Survivor<Id> {
 ///
 /// Among the logs with the newest term, the longest one wins, because it contains every acknowledged entry that any survivor has. Raft uses
 /// the same rule to vote. A node that answers is not lost, even if other nodes cannot reach it.
-pub fn find_survivor<Id: Clone + PartialEq>(survivors: &[Survivor<Id>]) -> Option<(usize, Vec<Id>)> {
+pub fn find_survivor<Id: Clone + PartialEq>(survivors: &[SurvivingManager<Id>]) -> Option<(usize, Vec<Id>)> {
     let (place, newest) = survivors.iter().enumerate().max_by_key(|(_, s)| (s.last_term, s.last_index))?;
     let lost = newest.missing.iter().filter(|id| !survivors.iter().any(|s| s.node == **id)).cloned().collect();
     Some((place, lost))

@@ -5,7 +5,7 @@ use super::seeds::Seeds;
 use crate::{
     base::address_range::AddressRange,
     machines::load::{NodeRange, NodeRangeChange},
-    network::{certificate::CertificateAuthority, dns::DnsProvider, table::Address},
+    network::{certificate::CertificateAuthority, dns::DnsProvider, table::Ipv4Address},
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -42,7 +42,7 @@ pub struct Settings {
     pub dns: Option<DnsProvider>,
     /// The first address of the /16 for containers (kind 8). `None`: the cluster chooses.
     #[n(9)]
-    pub network_range: Option<Address>,
+    pub network_range: Option<Ipv4Address>,
     /// See `IngressTable::trusted_proxies` (kind 8).
     #[n(10)]
     pub trusted_proxies: Option<Vec<AddressRange>>,
@@ -124,7 +124,7 @@ pub struct SettingsChange {
     pub dns: Option<DnsProvider>,
     /// See `Settings::network_range` (kind 8).
     #[n(10)]
-    pub network_range: Option<Address>,
+    pub network_range: Option<Ipv4Address>,
     #[n(11)]
     pub trusted_proxies: Option<TrustedProxies>,
     #[n(12)]

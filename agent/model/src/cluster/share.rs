@@ -7,7 +7,7 @@ use minicbor::{Decode, Encode};
 
 /// Memory and disk in bytes, and processors in thousandths. `None`: no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Share {
+pub struct ResourceShare {
     #[n(0)]
     pub memory: Option<u64>,
     #[n(1)]
@@ -18,20 +18,20 @@ pub struct Share {
 
 /// What a node says about its share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Offer {
+pub struct ShareOffer {
     /// The node's settings.
     #[n(0)]
-    pub lent: Share,
+    pub lent: ResourceShare,
     /// What placement counts: the least of the settings, the control group's limits and the machine. `disk` is the space for volumes.
     #[n(1)]
-    pub room: Share,
+    pub room: ResourceShare,
     #[n(2)]
-    pub trouble: ShareTrouble,
+    pub trouble: ShareProblem,
 }
 
 /// What the runner finds when it enforces the settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct ShareTrouble {
+pub struct ShareProblem {
     /// It cannot enforce one of them.
     #[n(0)]
     pub is_uncapped: bool,
@@ -40,13 +40,13 @@ pub struct ShareTrouble {
     pub is_full: bool,
 }
 
-impl Share {
+impl ResourceShare {
     pub fn is_set(&self) -> bool {
-        *self != Share::default()
+        *self != ResourceShare::default()
     }
 }
 
-impl fmt::Display for Share {
+impl fmt::Display for ResourceShare {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [
             self.memory.map(|bytes| format!("{} of memory", size(bytes))),

@@ -54,7 +54,7 @@ pub fn write_labels(labels: &TokenLabels) -> Vec<String> {
 
 /// The token that a joining client has presented. The driver has already checked that the client knows the token's secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShownToken {
+pub struct PresentedToken {
     pub key: TokenKey,
     /// For a launch token (the token of a machine that the cluster launched): the part of the secret before the last dot. This part
     /// identifies the launch. Empty for other tokens.
@@ -63,17 +63,17 @@ pub struct ShownToken {
     pub sent: bool,
 }
 
-impl ShownToken {
+impl PresentedToken {
     /// Builds the token that a client with this secret presents. `key` is the public key of the secret's key pair.
-    pub fn new(secret: &str, key: TokenKey) -> ShownToken {
+    pub fn new(secret: &str, key: TokenKey) -> PresentedToken {
         let launch = secret.rsplit_once('.').map_or("", |(launch, _)| launch);
-        ShownToken { key, launch: launch.into(), sent: false }
+        PresentedToken { key, launch: launch.into(), sent: false }
     }
 }
 
 /// The credential that admits a joining node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Credential {
+pub enum JoinCredential {
     /// A token from `disco token create`, by its id.
     #[n(0)]
     Token(#[n(0)] String),

@@ -114,7 +114,7 @@ pub enum EndReason {
 
 /// One instance as the provider describes it now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InstanceSeen {
+pub struct InstanceObservation {
     pub id: String,
     pub operation: Option<OperationId>,
     pub address: String,
@@ -129,7 +129,7 @@ pub struct InstanceSeen {
 
 /// Where the cluster's public address is attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attached {
+pub struct AddressLocation {
     /// The instance that has the address.
     pub id: String,
     /// The public address together with the port that nodes listen on, as `host:port`.
@@ -141,9 +141,9 @@ pub struct Attached {
 pub struct ProviderView {
     /// The parameters of future launches.
     pub launch: BTreeMap<String, String>,
-    /// See [`Attached::address`].
+    /// See [`AddressLocation::address`].
     pub cluster_address: Option<String>,
-    /// See [`InstanceSeen::public_address`].
+    /// See [`InstanceObservation::public_address`].
     pub node_addresses: BTreeMap<NodeId, String>,
 }
 

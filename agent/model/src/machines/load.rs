@@ -44,7 +44,7 @@ pub struct NodeRangeChange(#[n(0)] pub Option<NodeRange>);
 
 /// The running totals of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct LoadCounters {
     /// When they have arrived, by any monotonic clock of the leader's process.
     pub at_ms: u64,
     pub busy_us: BTreeMap<TaskNumber, u64>,

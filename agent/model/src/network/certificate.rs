@@ -102,7 +102,7 @@ pub struct CertificateRecord {
     /// The most recent orders for which an authority may have issued a certificate. Oldest first.
     #[n(3)]
     #[cbor(default)]
-    pub finalized: Vec<Finalized>,
+    pub finalized: Vec<FinalizedOrder>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -160,7 +160,7 @@ pub struct CertificateProblem {
 
 /// Records that an authority was asked to issue a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Finalized {
+pub struct FinalizedOrder {
     /// The URL of the authority.
     #[n(0)]
     pub authority: String,
@@ -300,7 +300,7 @@ pub enum CertificateCall {
 
 /// The result of a `CertificateCall`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Certified {
+pub enum CertificateResult {
     AccountMade {
         key: SecretValue,
         thumbprint: String,
@@ -411,7 +411,7 @@ impl CertificateRecord {
         // therefore never looks further back than the lifetime of the certificate.
         let life_ms = self.issued.as_ref().map_or(u64::MAX, |issued| issued.until_ms.saturating_sub(issued.from_ms));
         let counted_ms = life_ms.min(CERTIFICATES_COUNTED_MS);
-        let counts = |one: &&Finalized| one.authority == authority && one.at_ms + counted_ms > now_ms;
+        let counts = |one: &&FinalizedOrder| one.authority == authority && one.at_ms + counted_ms > now_ms;
         self.finalized.iter().filter(counts).count() < CERTIFICATES_PER_NAME_MAX
     }
 }

@@ -3,7 +3,7 @@
 //! Each node that serves them gets an [`IngressTable`] from the leader. The node's `discod ingress` process needs only this table to answer
 //! requests, so public services also work while the cluster has no leader.
 
-pub use super::visitor_load::{VisitorLimit, VisitorLoad, VisitorTrouble};
+pub use super::visitor_load::{VisitorLimit, VisitorLoad, VisitorProblem};
 use super::{public::PublicName, route_options::RouteOptions};
 use crate::{
     base::{address_range::AddressRange, ids::TaskNumber},
@@ -23,7 +23,7 @@ pub const INGRESS_LABEL: &str = "ingress";
 pub struct IngressTable {
     /// If there are no routes, the node serves nothing.
     #[n(0)]
-    pub routes: Vec<Route>,
+    pub routes: Vec<IngressRoute>,
     #[n(1)]
     pub certificates: Vec<ServedCertificate>,
     /// The thumbprint of the cluster's ACME account key. It lets any node answer any http-01 challenge (RFC 8555, 8.3). Empty if there is
@@ -52,7 +52,7 @@ pub struct IngressTable {
 
 /// Where requests for one public name are routed.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Route {
+pub struct IngressRoute {
     #[n(0)]
     pub name: PublicName,
     /// The full name of the service.

@@ -3,10 +3,10 @@
 //! Each node gets a [`LinkTable`] from the leader. The node's `discod links` process forwards the connections according to this table. It
 //! never has to ask a manager, so links also work while the cluster has no leader.
 
-use super::table::{Address, NetworkTable};
+use super::table::{Ipv4Address, NetworkTable};
 use crate::{
     base::ids::{NodeId, TaskNumber},
-    services::{docker::ContainerAddress, sleep::Sleeper},
+    services::{docker::ContainerAddress, sleep::SleepableTask},
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::net::Ipv4Addr;
@@ -22,10 +22,10 @@ pub struct LinkTable {
     pub links: Vec<Link>,
     /// The target services of `links`, `callers`, `ingress` and the public ports, and the members of `network`, by full name.
     #[n(1)]
-    pub targets: BTreeMap<String, Target>,
+    pub targets: BTreeMap<String, LinkDestination>,
     /// The services that may connect to this node's tasks, and the nodes that run them.
     #[n(2)]
-    pub callers: Vec<Caller>,
+    pub callers: Vec<AllowedCaller>,
     /// The public TCP ports that this node must open, because no task of the service runs here.
     #[n(3)]
     pub published: Vec<PublishedPort>,
@@ -42,7 +42,7 @@ pub struct LinkTable {
     /// connections either.
     #[n(6)]
     #[cbor(default)]
-    pub relay: Option<Relay>,
+    pub relay: Option<RelayNode>,
     /// The nodes that use this node as their relay, because they cannot accept connections themselves. Empty for most nodes.
     #[n(7)]
     #[cbor(default)]
@@ -57,7 +57,7 @@ pub struct LinkTable {
     /// This node's tasks of services with `sleep`.
     #[n(12)]
     #[cbor(default)]
-    pub sleepers: BTreeMap<TaskNumber, Sleeper>,
+    pub sleepers: BTreeMap<TaskNumber, SleepableTask>,
     /// The `at` of all public ports.
     #[n(10)]
     #[cbor(default)]
@@ -86,7 +86,7 @@ pub struct LinkTable {
 
 /// A node that relays traffic between two other nodes, each of which can open connections but cannot accept them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Relay {
+pub struct RelayNode {
     #[n(0)]
     pub node: NodeId,
     /// `host:port`
@@ -150,10 +150,10 @@ pub struct Link {
 
 /// Where a link leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Target {
+pub struct LinkDestination {
     /// The tasks that take connections now: the healthy ones, else the running ones.
     #[n(0)]
-    pub endpoints: Vec<Endpoint>,
+    pub endpoints: Vec<TaskEndpoint>,
     /// An address outside the cluster, like `10.0.0.9:5432`. If it is set, there are no endpoints.
     #[n(1)]
     pub external: Option<String>,
@@ -171,7 +171,7 @@ pub struct Target {
 
 /// A task that takes connections.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Endpoint {
+pub struct TaskEndpoint {
     #[n(0)]
     pub task: TaskNumber,
     #[n(1)]
@@ -187,12 +187,12 @@ pub struct Endpoint {
     pub own_network: bool,
     /// Its address, if it is `Attachment::Routed` and never sleeps.
     #[n(5)]
-    pub routed: Option<Address>,
+    pub routed: Option<Ipv4Address>,
 }
 
 /// A service that may connect to tasks of this node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct Caller {
+pub struct AllowedCaller {
     /// The full name of the calling service. Empty if the callers are visitors who use a public port of `target`.
     #[n(0)]
     pub service: String,

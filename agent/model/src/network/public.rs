@@ -19,7 +19,7 @@ use minicbor::{Decode, Encode};
 pub const ANSWER_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Public {
+pub struct PublicSpec {
     /// All names; never empty. Without `routes`, requests to any name but the first are redirected to the first.
     #[n(0)]
     pub names: Vec<PublicName>,
@@ -73,11 +73,11 @@ impl PublicRoute {
     }
 }
 
-impl Public {
+impl PublicSpec {
     /// The names that answer come first, because the first name is shown as the service's address.
-    pub fn of_routes(mut routes: Vec<PublicRoute>) -> Public {
+    pub fn of_routes(mut routes: Vec<PublicRoute>) -> PublicSpec {
         routes.sort_by_key(|route| route.redirect.is_some());
-        Public { names: routes.iter().flat_map(|route| &route.names).cloned().collect(), routes: Some(routes), ..Public::default() }
+        PublicSpec { names: routes.iter().flat_map(|route| &route.names).cloned().collect(), routes: Some(routes), ..PublicSpec::default() }
     }
 
     /// The routes, also of a declaration that has only names.

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     base::limits::{LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX},
-    projects::project::Project,
+    projects::project::ProjectName,
     services::service::{ServiceSpec, is_name},
 };
 use alloc::{format, string::String};
@@ -88,7 +88,7 @@ impl ServiceSpec {
     /// # Errors
     /// The first option that is wrong.
     pub fn check_network(&self, name: &str) -> Result<(), ServiceNetworkError> {
-        let project = Project::of(name);
+        let project = ProjectName::of(name);
         if self.network_owner().is_some_and(|owner| owner == name || !project.owns(owner) || !is_name(&project.short_name(owner))) {
             return Err(ServiceNetworkError::Owner);
         }

@@ -1,7 +1,7 @@
 //! What `discod links` and the runner tell each other about the switch: the network namespace in which a node routes and checks the
 //! packets of its containers.
 
-use super::table::{Address, NetworkTable, Port};
+use super::table::{Ipv4Address, NetworkTable, ServicePort};
 use crate::base::{
     address_range::AddressRange,
     ids::{NodeId, TaskNumber},
@@ -41,9 +41,9 @@ pub const INGRESS_HOPS: u8 = 255;
 pub struct ForwardedPort {
     /// 0.0.0.0: all addresses of the machine.
     #[n(0)]
-    pub at: Address,
+    pub at: Ipv4Address,
     #[n(1)]
-    pub public: Port,
+    pub public: ServicePort,
     /// The full name of a member.
     #[n(2)]
     pub target: String,
@@ -53,12 +53,12 @@ pub struct ForwardedPort {
 
 /// What the switch has seen of the TCP connections from this node to a block. The proxy counts its own connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Traffic {
+pub struct ConnectionCounts {
     /// The caller's block. `None`: visitors of forwarded ports; `open` also counts the sockets that the ingress was handed.
     #[n(0)]
-    pub from: Option<Address>,
+    pub from: Option<Ipv4Address>,
     #[n(1)]
-    pub to: Address,
+    pub to: Ipv4Address,
     #[n(2)]
     pub open: u64,
     #[n(3)]

@@ -34,15 +34,15 @@ impl core::error::Error for NetworkRangeError {}
 /// An IPv4 address.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(transparent)]
-pub struct Address(#[n(0)] pub u32);
+pub struct Ipv4Address(#[n(0)] pub u32);
 
-impl Address {
+impl Ipv4Address {
     /// Reads a range like `10.88.0.0/16`.
     ///
     /// # Errors
     /// The text breaks [`RANGE_RULE`].
-    pub fn parse_range(text: &str) -> Result<Address, NetworkRangeError> {
-        let range = text.strip_suffix("/16").and_then(|first| first.parse::<Ipv4Addr>().ok()).map(Address::from);
+    pub fn parse_range(text: &str) -> Result<Ipv4Address, NetworkRangeError> {
+        let range = text.strip_suffix("/16").and_then(|first| first.parse::<Ipv4Addr>().ok()).map(Ipv4Address::from);
         range.filter(|range| range.is_range()).ok_or_else(|| NetworkRangeError(text.into()))
     }
 
@@ -56,29 +56,29 @@ impl Address {
     }
 
     /// The first address of its block.
-    pub const fn block(self) -> Address {
-        Address(self.0 & BLOCK_MASK)
+    pub const fn block(self) -> Ipv4Address {
+        Ipv4Address(self.0 & BLOCK_MASK)
     }
 
     /// The first address of its range.
-    pub const fn range(self) -> Address {
-        Address(self.0 & RANGE_MASK)
+    pub const fn range(self) -> Ipv4Address {
+        Ipv4Address(self.0 & RANGE_MASK)
     }
 }
 
-impl From<Ipv4Addr> for Address {
-    fn from(ip: Ipv4Addr) -> Address {
-        Address(ip.to_bits())
+impl From<Ipv4Addr> for Ipv4Address {
+    fn from(ip: Ipv4Addr) -> Ipv4Address {
+        Ipv4Address(ip.to_bits())
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for Ipv4Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.ip().fmt(f)
     }
 }
 
-impl fmt::Debug for Address {
+impl fmt::Debug for Ipv4Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.ip().fmt(f)
     }
@@ -87,7 +87,7 @@ impl fmt::Debug for Address {
 /// How a container that finds services by DNS is connected. A task without an attachment keeps the links that it was started with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Attachment {
+pub enum NetworkAttachment {
     /// Packets from all nodes reach its address.
     #[n(0)]
     Routed,
@@ -133,7 +133,7 @@ pub enum NetworkLimit {
         at: String,
     },
     #[n(5)]
-    Visitors(#[n(0)] super::visitor_load::VisitorTrouble),
+    Visitors(#[n(0)] super::visitor_load::VisitorProblem),
     /// Why a public port cannot be opened.
     #[n(6)]
     PortClosed(#[n(0)] String),
@@ -141,7 +141,7 @@ pub enum NetworkLimit {
     PortInUse(#[n(0)] super::published_port::PortInUse),
     /// The output of this service does not reach its `logs.to`.
     #[n(240)]
-    Drain(#[n(0)] String, #[n(1)] crate::services::log_drain::DrainTrouble),
+    Drain(#[n(0)] String, #[n(1)] crate::services::log_drain::DrainProblem),
 }
 
 /// The part of the network that concerns one node.
@@ -149,20 +149,20 @@ pub enum NetworkLimit {
 pub struct NetworkTable {
     /// This node's address. Visitors that it passes on come from there.
     #[n(0)]
-    pub own: Address,
+    pub own: Ipv4Address,
     /// The other nodes that this one may exchange packets with.
     #[n(1)]
-    pub peers: BTreeMap<NodeId, Peer>,
+    pub peers: BTreeMap<NodeId, NetworkPeer>,
     /// By full name: the services with tasks here, those that may call them or be called by them, and those that this node passes visitors
     /// to.
     #[n(2)]
-    pub members: BTreeMap<String, Member>,
+    pub members: BTreeMap<String, NetworkService>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Peer {
+pub struct NetworkPeer {
     #[n(0)]
-    pub address: Address,
+    pub address: Ipv4Address,
     /// `host:port` of its daemon.
     #[n(1)]
     pub at: String,
@@ -173,19 +173,19 @@ pub struct Peer {
 
 /// A service in the network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Member {
+pub struct NetworkService {
     /// Every address in these blocks leads to the service, unless it is that of a direct seat. So an address that a caller remembers stays
     /// good when its task is replaced.
     #[n(0)]
-    pub blocks: Vec<Address>,
+    pub blocks: Vec<Ipv4Address>,
     #[n(1)]
-    pub seats: Vec<Seat>,
+    pub seats: Vec<TaskAddress>,
     /// The routed tasks that get the service's new connections: the healthy ones, else the running ones.
     #[n(2)]
-    pub takers: Vec<Address>,
-    /// What DNS answers for its names. Empty: [`Member::address`].
+    pub takers: Vec<Ipv4Address>,
+    /// What DNS answers for its names. Empty: [`NetworkService::address`].
     #[n(3)]
-    pub answers: Vec<Address>,
+    pub answers: Vec<Ipv4Address>,
     /// Its TCP connections go through the proxy, because it is external or has tasks that are not routed or may sleep.
     #[n(4)]
     pub is_proxied: bool,
@@ -197,7 +197,7 @@ pub struct Member {
     pub networks: BTreeMap<String, Vec<String>>,
     /// The ports of its tasks that any node may pass visitors to.
     #[n(7)]
-    pub public_ports: Vec<Port>,
+    pub public_ports: Vec<ServicePort>,
     /// The servers that answer its questions for outside names. Empty: those of the node.
     #[n(8)]
     pub name_servers: Vec<String>,
@@ -209,27 +209,27 @@ pub struct Member {
     pub has_one_task: bool,
 }
 
-impl Member {
+impl NetworkService {
     /// Whether tasks that packets could reach go through the proxy, as those do that sleep.
     pub fn may_sleep(&self) -> bool {
         self.is_proxied && !self.takers.is_empty()
     }
 
     /// The address of the service itself, which no task ever has.
-    pub fn address(&self) -> Option<Address> {
-        self.blocks.first().map(|block| Address(block.0 + 1))
+    pub fn address(&self) -> Option<Ipv4Address> {
+        self.blocks.first().map(|block| Ipv4Address(block.0 + 1))
     }
 }
 
 /// A task that holds an address, from its placement until it has ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Seat {
+pub struct TaskAddress {
     #[n(0)]
     pub task: TaskNumber,
     #[n(1)]
     pub node: NodeId,
     #[n(2)]
-    pub address: Address,
+    pub address: Ipv4Address,
     /// New connections to the address go to this task. False if it is not routed, or if it is lost or leaving and others take over.
     #[n(3)]
     pub is_direct: bool,
@@ -242,7 +242,7 @@ pub struct Seat {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct Port {
+pub struct ServicePort {
     #[n(0)]
     pub number: u16,
     #[n(1)]

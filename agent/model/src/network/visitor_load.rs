@@ -37,7 +37,7 @@ impl VisitorLimit {
 
 /// What has cost a node visitors within the last minute.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum VisitorTrouble {
+pub enum VisitorProblem {
     #[n(0)]
     Limit(#[n(0)] VisitorLimit),
     /// `discod ingress` has died, and was started again.

@@ -1,6 +1,6 @@
 //! Builds on nodes. A build is a task like that of `disco run`, in which a manager runs the builder image's program `disco-build`.
 
-use super::project::Project;
+use super::project::ProjectName;
 use crate::{base::units, services::service::single_name};
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -56,7 +56,7 @@ impl fmt::Display for BuildOptions {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct BuildOrder {
     #[n(0)]
-    pub project: Project,
+    pub project: ProjectName,
     #[n(1)]
     pub architecture: String,
     /// Secrets of the project. The build finds each at its [`secret_path`].
@@ -93,7 +93,7 @@ pub struct PlannedBuilds {
 }
 
 /// The name of a build's service. `index`: that of the log entry which has started it.
-pub fn service_name(project: &Project, index: u64) -> String {
+pub fn service_name(project: &ProjectName, index: u64) -> String {
     single_name(&project.full_name("build"), index)
 }
 

@@ -1,13 +1,13 @@
 //! The payload of `Command::Project`: changes within one project.
 
 use super::{
-    deploy::{DeployReport, DeployWish, Pass},
-    permissions::Rights,
-    project::Project,
+    deploy::{DeployCertificate, DeployReport, DeployRequest},
+    permissions::Permissions,
+    project::ProjectName,
     script::Declaration,
-    version::Version,
+    version::ProjectVersion,
 };
-use crate::{services::service::ServiceSpec, topic::Topic};
+use crate::{services::service::ServiceSpec, topic::CommandTopic};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode, bytes::ByteVec};
 
@@ -48,7 +48,7 @@ pub enum ProjectChange {
     /// Removes the project, with its services, keys and modules.
     #[n(8)]
     Remove,
-    /// The value is encrypted. The leader makes this change from `Op::SecretSet`.
+    /// The value is encrypted. The leader makes this change from `WriteOp::SecretSet`.
     #[n(9)]
     SecretSet {
         #[n(0)]
@@ -66,9 +66,9 @@ pub enum ProjectChange {
         #[n(1)]
         links: BTreeMap<String, Option<LinkTarget>>,
     },
-    /// Stores a version, and makes it the one whose script the leader runs. The leader makes this change from `Op::Apply`.
+    /// Stores a version, and makes it the one whose script the leader runs. The leader makes this change from `WriteOp::Apply`.
     #[n(12)]
-    Apply(#[n(0)] Box<Version>),
+    Apply(#[n(0)] Box<ProjectVersion>),
     /// Makes the stored version with this number the one whose script the leader runs.
     #[n(13)]
     ReturnTo(#[n(0)] u32),
@@ -78,7 +78,7 @@ pub enum ProjectChange {
         #[n(0)]
         number: Option<u32>,
         #[n(1)]
-        rights: Rights,
+        rights: Permissions,
     },
     /// These three follow the order of `after` among the services.
     #[n(260)]
@@ -90,21 +90,21 @@ pub enum ProjectChange {
     #[n(20)]
     DeployReport(#[n(0)] DeployReport),
     #[n(21)]
-    DeployWish(#[n(0)] DeployWish),
+    DeployWish(#[n(0)] DeployRequest),
     #[n(22)]
-    DeployPass(#[n(0)] Pass),
+    DeployPass(#[n(0)] DeployCertificate),
     /// The nodes try the project's ports again that they have found in use.
     #[n(23)]
     PortsRetry,
-    /// Like `SecretSet`, for several secrets at one moment. The leader makes this change from `Op::SecretsSet`.
+    /// Like `SecretSet`, for several secrets at one moment. The leader makes this change from `WriteOp::SecretsSet`.
     #[n(24)]
     SecretsSet(#[n(0)] BTreeMap<String, ByteVec>),
     /// These secrets get their previous values.
     #[n(25)]
     SecretsRollback(#[n(0)] Vec<String>),
-    /// The leader makes this change from `Op::Run`.
+    /// The leader makes this change from `WriteOp::Run`.
     #[n(26)]
-    Run(#[n(0)] Box<Run>),
+    Run(#[n(0)] Box<RunRequest>),
     /// These services get new containers.
     #[n(27)]
     ServicesRecreate(#[n(0)] Vec<String>),
@@ -112,7 +112,7 @@ pub enum ProjectChange {
 
 /// `disco run` with a declaration of its own.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Run {
+pub struct RunRequest {
     #[n(0)]
     pub service: String,
     #[n(1)]
@@ -135,20 +135,22 @@ pub struct LinkTarget {
 }
 
 impl ProjectChange {
-    pub(crate) fn topic(&self, project: Project) -> Topic {
+    pub(crate) fn topic(&self, project: ProjectName) -> CommandTopic {
         use self::ProjectChange::*;
         match self {
-            KvSet { .. } | KvDelete(_) => Topic::Keys(project),
-            ModulesPut(_) | ModulesRollback | ReturnTo(_) | PortsRetry => Topic::Modules(project),
-            ServiceSet { .. } => Topic::Service(project),
-            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => Topic::Cluster,
-            DeployReport(_) => Topic::Modules(project),
+            KvSet { .. } | KvDelete(_) => CommandTopic::Keys(project),
+            ModulesPut(_) | ModulesRollback | ReturnTo(_) | PortsRetry => CommandTopic::Modules(project),
+            ServiceSet { .. } => CommandTopic::Service(project),
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => CommandTopic::Cluster,
+            DeployReport(_) => CommandTopic::Modules(project),
             // A git server also has commits that nobody has accepted, like those of forks.
-            DeployWish(_) => Topic::Cluster,
-            DeployPass(_) => Topic::Leader,
-            Declare { .. } => Topic::Declaration(project),
-            Remove | SecretRemove(_) | SecretsRollback(_) | Links { .. } => Topic::Cluster,
-            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | SecretsSet(_) | Apply(_) | LimitedReturn { .. } | Run(_) => Topic::Leader,
+            DeployWish(_) => CommandTopic::Cluster,
+            DeployPass(_) => CommandTopic::Leader,
+            Declare { .. } => CommandTopic::Declaration(project),
+            Remove | SecretRemove(_) | SecretsRollback(_) | Links { .. } => CommandTopic::Cluster,
+            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | SecretsSet(_) | Apply(_) | LimitedReturn { .. } | Run(_) => {
+                CommandTopic::Leader
+            }
         }
     }
 

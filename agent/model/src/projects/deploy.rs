@@ -3,11 +3,11 @@
 //! It declares a service of the first project. The task of that service asks the git server, runs `disco apply`, and reports both. The
 //! state decides which commit is next.
 
-pub use super::deploy_record::{Attempt, DeployRecord, Fault, Pass, Pin, Source};
-use super::{permissions::Rights, project::Project, secret::SecretValue};
+pub use super::deploy_record::{DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeploySource, PinnedCommit};
+use super::{permissions::Permissions, project::ProjectName, secret::SecretValue};
 use crate::{
     base::ids::{ClusterId, NodeId},
-    cluster::authority::Certificate,
+    cluster::authority::CaCertificate,
     network::public::PublicName,
 };
 use alloc::{format, string::String, vec::Vec};
@@ -16,7 +16,7 @@ use minicbor::{Decode, Encode};
 /// The name of the service is this and the name of the project.
 pub const SERVICE_PREFIX: &str = "deploy-";
 pub const WEBHOOKS: &str = "/.disco/deploy/";
-/// The task's variable with its [`Briefing`], in hexadecimal.
+/// The task's variable with its [`DeployOrder`], in hexadecimal.
 pub const BRIEFING_VARIABLE: &str = "DEPLOY_BRIEFING";
 pub const LOGIN_VARIABLE: &str = "DEPLOY_LOGIN";
 pub const WEBHOOK_VARIABLE: &str = "DEPLOY_WEBHOOK";
@@ -25,7 +25,7 @@ pub const APPLY_PREFIX: &str = "APPLY_";
 /// How much of the log of a failed commit the state keeps.
 pub const LOG_BYTES_KEPT: usize = 4096;
 
-pub fn service_of(project: &Project) -> String {
+pub fn service_of(project: &ProjectName) -> String {
     format!("{SERVICE_PREFIX}{}", project.name())
 }
 
@@ -36,7 +36,7 @@ pub fn is_commit(text: &str) -> bool {
 
 impl PublicName {
     /// The ingress serves it on every host. The task checks the secret that follows in the path.
-    pub fn webhook(project: &Project) -> PublicName {
+    pub fn webhook(project: &ProjectName) -> PublicName {
         PublicName { host: String::new(), path: format!("{WEBHOOKS}{}", project.name()) }
     }
 
@@ -49,13 +49,13 @@ pub fn is_webhook_path(path: &str) -> bool {
     path.starts_with(WEBHOOKS)
 }
 
-impl Source {
-    pub fn project(&self) -> Project {
-        Project::of(&format!("{}/", self.project))
+impl DeploySource {
+    pub fn project(&self) -> ProjectName {
+        ProjectName::of(&format!("{}/", self.project))
     }
 
-    pub fn rights(&self) -> Rights {
-        Rights::parse(&self.allow).unwrap_or_default()
+    pub fn rights(&self) -> Permissions {
+        Permissions::parse(&self.allow).unwrap_or_default()
     }
 }
 
@@ -70,17 +70,17 @@ pub enum DeployReport {
     Begin(#[n(0)] String),
     #[n(3)]
     End {
-        /// See [`Attempt::index`].
+        /// See [`DeployAttempt::index`].
         #[n(0)]
         attempt: u64,
         #[n(1)]
-        fault: Option<Fault>,
+        fault: Option<DeployFailure>,
     },
 }
 
 /// What `disco deploy` asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum DeployWish {
+pub enum DeployRequest {
     #[n(0)]
     Retry,
     #[n(1)]
@@ -91,18 +91,18 @@ pub enum DeployWish {
 
 /// What the task gets with its order, as a secret.
 #[derive(Clone, Debug, Encode, Decode)]
-pub struct Briefing {
+pub struct DeployOrder {
     #[n(0)]
-    pub source: Source,
+    pub source: DeploySource,
     #[n(1)]
     pub cluster: (ClusterId, String),
     /// With their addresses.
     #[n(2)]
     pub managers: Vec<(NodeId, String)>,
     #[n(3)]
-    pub authorities: Vec<Certificate>,
+    pub authorities: Vec<CaCertificate>,
     #[n(4)]
-    pub certificate: Certificate,
+    pub certificate: CaCertificate,
     /// PKCS#8 DER.
     #[n(5)]
     pub key: SecretValue,

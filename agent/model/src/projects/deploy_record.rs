@@ -9,7 +9,7 @@ use minicbor::{Decode, Encode};
 
 /// The options of `cluster.deploy`. Its secrets are variables of the service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Source {
+pub struct DeploySource {
     #[n(0)]
     pub project: String,
     #[n(1)]
@@ -34,9 +34,9 @@ pub struct Source {
     pub compose: String,
 }
 
-impl Source {
+impl DeploySource {
     pub(crate) fn options(&self) -> [(String, Vec<String>); 8] {
-        let Source { project: _, git, branch, folder, host_keys, ca, every_ms, allow, compose } = self;
+        let DeploySource { project: _, git, branch, folder, host_keys, ca, every_ms, allow, compose } = self;
         let every = &duration(*every_ms);
         [
             ("git", git),
@@ -64,22 +64,22 @@ pub struct DeployRecord {
     #[n(2)]
     pub awaits_poll: bool,
     #[n(3)]
-    pub pin: Option<Pin>,
+    pub pin: Option<PinnedCommit>,
     /// It stays if it is cut short, until the next one begins.
     #[n(4)]
-    pub building: Option<Attempt>,
+    pub building: Option<DeployAttempt>,
     /// The commit that needs no further attempt.
     #[n(5)]
     pub settled: Option<String>,
     #[n(6)]
     pub deployed: Option<String>,
     #[n(7)]
-    pub failed: Option<(String, Fault)>,
+    pub failed: Option<(String, DeployFailure)>,
     /// The version to which the project returns if the attempt fails.
     #[n(8)]
     pub fallback: Option<u32>,
     #[n(9)]
-    pub pass: Option<Pass>,
+    pub pass: Option<DeployCertificate>,
     /// Somebody has applied a version since the last attempt began.
     #[n(10)]
     pub is_by_hand: bool,
@@ -88,8 +88,8 @@ pub struct DeployRecord {
 impl DeployRecord {
     pub fn wanted(&self) -> Option<&String> {
         match &self.pin {
-            Some(Pin::Commit(commit)) => Some(commit),
-            Some(Pin::Version(_)) => None,
+            Some(PinnedCommit::Commit(commit)) => Some(commit),
+            Some(PinnedCommit::Version(_)) => None,
             None => self.head.as_ref(),
         }
     }
@@ -114,7 +114,7 @@ impl DeployRecord {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Pin {
+pub enum PinnedCommit {
     #[n(0)]
     Commit(#[n(0)] String),
     /// By a rollback.
@@ -123,7 +123,7 @@ pub enum Pin {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Attempt {
+pub struct DeployAttempt {
     /// Of the log entry with which it began.
     #[n(0)]
     pub index: u64,
@@ -138,7 +138,7 @@ pub struct Attempt {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Fault {
+pub struct DeployFailure {
     #[n(0)]
     pub why: String,
     /// The last lines.
@@ -151,7 +151,7 @@ pub struct Fault {
 
 /// The deploy certificate of one task. Nodes accept it only while that task is wanted.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Pass {
+pub struct DeployCertificate {
     #[n(0)]
     pub task: TaskNumber,
     /// The public key.

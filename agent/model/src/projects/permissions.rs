@@ -4,8 +4,8 @@
 //! for hooks that run months later. Where an `Option<Rights>` is `None`, there is no limit: an administrator has applied the modules, or a
 //! deploy certificate of an earlier release.
 
-use super::project::Project;
-use crate::services::{image, privileges::NodeRight, service::ServiceSpec};
+use super::project::ProjectName;
+use crate::services::{image, privileges::NodePrivilege, service::ServiceSpec};
 use alloc::{format, string::String, vec::Vec};
 use core::{
     fmt,
@@ -20,7 +20,7 @@ pub const ONLY_READS: &str = "this certificate may read the cluster's status, ev
 pub const SCALES: &str = "cluster.scale() changes the number of nodes";
 
 /// The refusal of a request that a deploy certificate does not allow.
-pub fn only_deploys(project: &Project) -> String {
+pub fn only_deploys(project: &ProjectName) -> String {
     format!("this certificate may apply project `{project}` and nothing else")
 }
 
@@ -34,7 +34,7 @@ pub enum Permission {
     Run = 1,
     /// Services without an image.
     Processes = 2,
-    /// All other [`NodeRight`]s.
+    /// All other [`NodePrivilege`]s.
     Node = 4,
     /// Links to other projects, their networks and images, and paths below their public hosts.
     Projects = 8,
@@ -92,14 +92,14 @@ impl From<PermissionError> for String {
 /// A set of permissions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
-pub struct Rights(#[n(0)] u32);
+pub struct Permissions(#[n(0)] u32);
 
-impl Rights {
+impl Permissions {
     /// Reads a list like `run,node`. Returns `None` if a word is not the name of a permission.
-    pub fn parse(list: &str) -> Option<Rights> {
+    pub fn parse(list: &str) -> Option<Permissions> {
         let permission = |word: &str| Permission::ALL.into_iter().find(|known| known.as_str() == word);
         let mut words = list.split(',').filter(|word| !word.is_empty());
-        words.try_fold(0, |set, word| Some(set | permission(word)? as u32)).map(Rights)
+        words.try_fold(0, |set, word| Some(set | permission(word)? as u32)).map(Permissions)
     }
 
     pub fn has(self, permission: Permission) -> bool {
@@ -116,8 +116,8 @@ impl Rights {
     }
 
     /// What both allow.
-    pub fn common(one: Option<Rights>, other: Option<Rights>) -> Option<Rights> {
-        one.into_iter().chain(other).reduce(|one, other| Rights(one.0 & other.0))
+    pub fn common(one: Option<Permissions>, other: Option<Permissions>) -> Option<Permissions> {
+        one.into_iter().chain(other).reduce(|one, other| Permissions(one.0 & other.0))
     }
 
     /// # Errors
@@ -128,11 +128,11 @@ impl Rights {
 
     /// The first thing that the service gets of its node without a permission, and that permission. Leaves out `external`: whether an
     /// address is allowed depends on the state.
-    pub fn lacks(self, spec: &ServiceSpec) -> Option<(Permission, NodeRight)> {
-        let needed = |right: &NodeRight| match right {
-            NodeRight::NoContainer { .. } => Some(Permission::Processes),
-            NodeRight::Folder { path, writable: false } if HARMLESS_FILES.contains(&path.as_str()) => None,
-            NodeRight::Address(_) => None,
+    pub fn lacks(self, spec: &ServiceSpec) -> Option<(Permission, NodePrivilege)> {
+        let needed = |right: &NodePrivilege| match right {
+            NodePrivilege::NoContainer { .. } => Some(Permission::Processes),
+            NodePrivilege::Folder { path, writable: false } if HARMLESS_FILES.contains(&path.as_str()) => None,
+            NodePrivilege::Address(_) => None,
             _ => Some(Permission::Node),
         };
         spec.node_rights().into_iter().find_map(|right| Some((needed(&right).filter(|needed| !self.has(*needed))?, right)))
@@ -143,7 +143,7 @@ impl Rights {
     /// # Errors
     /// See [`Permission::missing`].
     pub fn check_service(self, full_name: &str, spec: &ServiceSpec, address: Option<&str>) -> Result<(), PermissionError> {
-        let project = Project::of(full_name);
+        let project = ProjectName::of(full_name);
         let name = project.short_name(full_name);
         if spec.deploy.is_some() {
             self.need(Permission::Cluster, || "cluster.deploy() gives out a deploy certificate".into())?;
@@ -186,7 +186,7 @@ impl Rights {
 }
 
 /// The form that `parse` reads.
-impl fmt::Display for Rights {
+impl fmt::Display for Permissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.words().join(","))
     }
@@ -225,11 +225,11 @@ mod tests {
 
     #[test]
     fn rights_are_read_and_only_shrink_when_they_meet() {
-        let rights = Rights::parse;
-        assert_eq!(rights("node,run").map(Rights::words), Some(["run", "node"].into()));
-        assert_eq!((rights(""), rights("run,root")), (Some(Rights::default()), None));
-        assert_eq!(Rights::common(rights("run,node"), rights("node,cluster")), rights("node"));
-        assert_eq!([Rights::common(None, rights("")), Rights::common(rights(""), None)], [rights(""); 2]);
-        assert_eq!(Rights::common(None, None), None);
+        let rights = Permissions::parse;
+        assert_eq!(rights("node,run").map(Permissions::words), Some(["run", "node"].into()));
+        assert_eq!((rights(""), rights("run,root")), (Some(Permissions::default()), None));
+        assert_eq!(Permissions::common(rights("run,node"), rights("node,cluster")), rights("node"));
+        assert_eq!([Permissions::common(None, rights("")), Permissions::common(rights(""), None)], [rights(""); 2]);
+        assert_eq!(Permissions::common(None, None), None);
     }
 }

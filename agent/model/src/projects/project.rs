@@ -14,22 +14,22 @@ use minicbor::{Decode, Encode};
 /// A project's name; the first project's is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(transparent)]
-pub struct Project(#[n(0)] String);
+pub struct ProjectName(#[n(0)] String);
 
-impl Project {
-    pub const FIRST: Project = Project(String::new());
+impl ProjectName {
+    pub const FIRST: ProjectName = ProjectName(String::new());
 
     /// `/` and the empty string mean the first project. Returns `None` if `text` is not a valid project name.
-    pub fn parse(text: &str) -> Option<Project> {
+    pub fn parse(text: &str) -> Option<ProjectName> {
         match text {
-            "" | "/" => Some(Project::FIRST),
-            name => service::is_name(name).then(|| Project(name.into())),
+            "" | "/" => Some(ProjectName::FIRST),
+            name => service::is_name(name).then(|| ProjectName(name.into())),
         }
     }
 
     /// The project of a service (`blog/web`) or of a task (`blog/web.3`).
-    pub fn of(full_name: &str) -> Project {
-        Project(split(full_name).0.into())
+    pub fn of(full_name: &str) -> ProjectName {
+        ProjectName(split(full_name).0.into())
     }
 
     pub fn owns(&self, full_name: &str) -> bool {
@@ -119,7 +119,7 @@ impl Project {
 }
 
 /// Formats the name as users write it: `/` for the first project.
-impl fmt::Display for Project {
+impl fmt::Display for ProjectName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_first() { "/" } else { &self.0 })
     }

@@ -4,7 +4,7 @@ use crate::{
     base::codec::fingerprint_of,
     services::{
         container::{LocalFiles, MountSource},
-        health::Check,
+        health::HealthCheck,
         service::ServiceSpec,
     },
 };
@@ -63,7 +63,7 @@ pub struct ChangedData {
 
 /// An image that has run on a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Writer {
+pub struct VolumeWriter {
     #[n(0)]
     pub service: String,
     /// See [`ServiceSpec::image_fingerprint`].
@@ -89,7 +89,7 @@ impl ServiceSpec {
 
     /// In the spec of an earlier release, `rollback: false` shows only beside a check.
     fn refuses_rollback(&self) -> bool {
-        let has_check = self.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != Check::Off);
+        let has_check = self.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != HealthCheck::Off);
         !self.update.rollback && (has_check || self.update.written_rollback.is_some())
     }
 

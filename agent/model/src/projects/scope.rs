@@ -3,7 +3,7 @@
 //! `disco` writes this as the module [`MODULE`], so it is stored with the version. Earlier releases ignore it.
 
 use super::version::SealedSecrets;
-use crate::services::{health::Milestone, service::ServiceSpec};
+use crate::services::{health::WaitCondition, service::ServiceSpec};
 use alloc::{
     borrow::ToOwned,
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ pub const MODULE: &str = ".scope";
 
 /// All names are as written in the project.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scope {
+pub struct VersionScope {
     /// Unless this is empty, all other services stay as they are, or stay absent.
     pub only: BTreeSet<String>,
     /// These stay as they are if the script does not declare them.
@@ -36,17 +36,17 @@ pub struct Scope {
 
 /// The services that a version has left as they were, with their secrets. A rollback to that version brings them back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Untouched {
+pub struct UntouchedServices {
     #[n(0)]
     pub services: BTreeMap<String, ServiceSpec>,
     #[n(1)]
     pub secrets: SealedSecrets,
 }
 
-impl Scope {
+impl VersionScope {
     /// Unknown lines are skipped.
-    pub fn parse(text: &str) -> Scope {
-        let mut scope = Scope::default();
+    pub fn parse(text: &str) -> VersionScope {
+        let mut scope = VersionScope::default();
         for line in text.lines() {
             let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
             match word {
@@ -80,7 +80,7 @@ impl Scope {
     pub fn narrow(&self, services: &mut BTreeMap<String, ServiceSpec>) {
         services.retain(|name, _| self.only.is_empty() || self.only.contains(name));
         for spec in services.values_mut().filter(|_| self.ignores_order) {
-            let is_concerned = |name: &String, _: &mut Milestone| self.only.contains(name);
+            let is_concerned = |name: &String, _: &mut WaitCondition| self.only.contains(name);
             spec.after.iter_mut().for_each(|after| after.retain(is_concerned));
             spec.after.take_if(|after| after.is_empty());
             spec.restart_with = None;
@@ -98,9 +98,9 @@ mod tests {
         let one = |name: &str| BTreeSet::from([name.to_owned()]);
         let descriptions = [("web".to_owned(), r#"{"name": "a b"}"#.to_owned())].into();
         let (only, stay, networks, volumes) = (one("web"), one("db"), one("proxy"), one("media"));
-        let scope = Scope { only, stay, ignores_order: true, keeps_images: true, networks, volumes, descriptions };
+        let scope = VersionScope { only, stay, ignores_order: true, keeps_images: true, networks, volumes, descriptions };
         let set = ModuleSet { files: [(MODULE.to_owned(), scope.text() + "newer words\n")].into(), ..ModuleSet::default() };
-        assert_eq!(set.scope(), Scope::default());
+        assert_eq!(set.scope(), VersionScope::default());
         assert_eq!(ModuleSet { kind: Some(9), ..set }.scope(), scope);
     }
 }

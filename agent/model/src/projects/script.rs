@@ -2,11 +2,11 @@
 
 use super::{
     builds::BuildOptions,
-    permissions::Rights,
-    project::Project,
+    permissions::Permissions,
+    project::ProjectName,
     rollback::FailedVersion,
     scope,
-    scope::{Scope, Untouched},
+    scope::{UntouchedServices, VersionScope},
     version::SealedSecrets,
 };
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     cluster::settings::SettingsChange,
     services::service::ServiceSpec,
     volumes::{
-        backup_options::{Backups, Bucket},
+        backup_options::{BackupOptions, Bucket},
         local_volumes::LocalVolumes,
     },
 };
@@ -54,7 +54,7 @@ pub struct ModuleSet {
     pub images: Option<BTreeMap<String, Digest>>,
     /// `None`: whoever applied it may do everything.
     #[n(8)]
-    pub rights: Option<Rights>,
+    pub rights: Option<Permissions>,
     /// The newest commit from which `cluster.deploy` has made it.
     #[n(9)]
     pub commit: Option<String>,
@@ -73,15 +73,15 @@ pub struct ModuleSet {
     /// By service: the newer images that `disco service update` had chosen when another version came.
     #[n(14)]
     pub updated_images: Option<BTreeMap<String, Digest>>,
-    /// Set when it first takes effect, if its `Scope` leaves services as they are.
+    /// Set when it first takes effect, if its `VersionScope` leaves services as they are.
     #[n(15)]
-    pub untouched: Option<Box<Untouched>>,
+    pub untouched: Option<Box<UntouchedServices>>,
 }
 
 impl ModuleSet {
     /// A version from before kind 9 has none.
-    pub fn scope(&self) -> Scope {
-        self.files.get(scope::MODULE).filter(|_| self.kind.is_some()).map(|text| Scope::parse(text)).unwrap_or_default()
+    pub fn scope(&self) -> VersionScope {
+        self.files.get(scope::MODULE).filter(|_| self.kind.is_some()).map(|text| VersionScope::parse(text)).unwrap_or_default()
     }
 }
 
@@ -113,7 +113,7 @@ pub struct ScriptRecord {
     pub images: Option<BTreeMap<String, Digest>>,
     /// See [`Declaration::backups`].
     #[n(8)]
-    pub backups: Option<Box<Backups>>,
+    pub backups: Option<Box<BackupOptions>>,
     /// The paths beside cluster.js that have volumes. `None`: the modules were last applied with a release before kind 8. They then keep
     /// declaring what they declared there, so that an upgrade changes no service.
     #[n(9)]
@@ -129,7 +129,7 @@ pub struct ScriptRecord {
     pub number_in_force: Option<u32>,
     /// The rights of the deploy certificate whose rollback has chosen `version` (kind 8).
     #[n(13)]
-    pub return_rights: Option<Rights>,
+    pub return_rights: Option<Permissions>,
     /// See [`Declaration::builds`].
     #[n(15)]
     pub builds: Option<Box<BuildOptions>>,
@@ -144,8 +144,8 @@ impl ScriptRecord {
     }
 
     /// The rights with which the script of `version` runs.
-    pub fn rights(&self) -> Option<Rights> {
-        Rights::common(self.current()?.rights, self.return_rights)
+    pub fn rights(&self) -> Option<Permissions> {
+        Permissions::common(self.current()?.rights, self.return_rights)
     }
 
     /// The version whose declaration the services follow.
@@ -198,11 +198,11 @@ pub struct Declaration {
     pub settings: SettingsChange,
     /// The sizes of volumes, and how they are copied. `None`: the script says nothing about this.
     #[n(3)]
-    pub backups: Option<Box<Backups>>,
+    pub backups: Option<Box<BackupOptions>>,
     /// `cluster.builds()`, in the first project (kind 8).
     #[n(5)]
     pub builds: Option<Box<BuildOptions>>,
-    /// Those of `services` that do not come from the script, but stay as they are (`Scope`, kind 9).
+    /// Those of `services` that do not come from the script, but stay as they are (`VersionScope`, kind 9).
     #[n(6)]
     pub untouched: Option<BTreeSet<String>>,
 }
@@ -221,7 +221,7 @@ impl Declaration {
         self.untouched.as_ref().is_some_and(|names| names.contains(service))
     }
 
-    /// See [`Backups::own_bucket`].
+    /// See [`BackupOptions::own_bucket`].
     pub fn own_bucket(&self) -> Option<&Bucket> {
         self.backups.as_ref()?.own_bucket()
     }
@@ -246,7 +246,7 @@ impl Declaration {
 
     /// Converts the names in this declaration to full names, which include the name of `project`. Also sets the lease of each service that
     /// has a volume with the `on_loss` option.
-    pub fn with_full_names(self, project: &Project) -> Declaration {
+    pub fn with_full_names(self, project: &ProjectName) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
             if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
                 container.lease_ms = container.mounts.iter().filter_map(|mount| backups.of(mount.source.volume()?).restore_after_ms).min();
@@ -268,7 +268,7 @@ impl Declaration {
 
 /// A function that the script registered with the daemon, numbered in the order of registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Registration {
+pub struct HookRegistration {
     pub number: u32,
     pub kind: RegistrationKind,
 }
@@ -286,11 +286,11 @@ pub enum RegistrationKind {
 /// One call of a project's script. The leader makes all calls except `follower()`, which runs on the node that stopped leading.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScriptCall {
-    pub project: Project,
+    pub project: ProjectName,
     pub modules: alloc::sync::Arc<ModuleSet>,
     /// The script's writes carry this term: `apply` refuses them if the entry has another term.
     pub term: u64,
-    pub hook: Hook,
+    pub hook: ScriptHook,
     pub images: KnownImages,
 }
 
@@ -313,7 +313,7 @@ pub struct KnownImages {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Hook {
+pub enum ScriptHook {
     /// Runs init() and configure(), and records the calls that they make without carrying those out. The report contains
     /// `ScriptReport::declared` and the registrations.
     Configure,
@@ -335,7 +335,7 @@ pub struct ScriptReport {
     pub declared: Option<Declaration>,
     /// The option `build` as JSON, by the name of its image as in `Declaration::local_images`. Only `disco` needs it, so it is not stored.
     pub builds: BTreeMap<String, String>,
-    pub registrations: Vec<Registration>,
+    pub registrations: Vec<HookRegistration>,
     /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire again after this call.
     pub stopped: Vec<u32>,
     /// What looks like a mistake in the script, for `disco plan`.

@@ -3,10 +3,10 @@
 //! Each secret belongs to one project. The log and the replicated state contain secrets in encrypted form only (`logic/seal.rs`).
 //! The leader decrypts those that a node's tasks need, and sends them together with the node's orders.
 
-use super::project::Project;
+use super::project::ProjectName;
 use crate::{
     base::limits::NAME_BYTES_MAX,
-    services::{container::Content, service::ServiceSpec},
+    services::{container::TextOrSecret, service::ServiceSpec},
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
@@ -25,13 +25,13 @@ pub const PROVIDER: &str = "disco provider";
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct SecretName {
     #[n(0)]
-    pub project: Project,
+    pub project: ProjectName,
     #[n(1)]
     pub name: String,
 }
 
 impl SecretName {
-    pub fn new(project: Project, name: &str) -> SecretName {
+    pub fn new(project: ProjectName, name: &str) -> SecretName {
         SecretName { project, name: name.into() }
     }
 
@@ -107,7 +107,7 @@ pub type TaskSecrets = BTreeMap<String, SecretValue>;
 /// # Errors
 /// Returns a message for the user that explains why the tasks cannot start.
 pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result<TaskSecrets, SecretError> {
-    let project = Project::of(service);
+    let project = ProjectName::of(service);
     let mut secrets = TaskSecrets::new();
     for name in spec.secrets() {
         let key = SecretName::new(project.clone(), name);
@@ -137,17 +137,17 @@ pub fn command_of(spec: &ServiceSpec, secrets: &TaskSecrets) -> Vec<String> {
 
 /// The login that a project uses for a registry: its own, or else that of the first project. `host` has the form that `Image::registry`
 /// returns.
-pub fn login<'a, T>(secrets: &'a BTreeMap<SecretName, T>, project: &Project, host: &str) -> Option<(&'a SecretName, &'a T)> {
+pub fn login<'a, T>(secrets: &'a BTreeMap<SecretName, T>, project: &ProjectName, host: &str) -> Option<(&'a SecretName, &'a T)> {
     let name = format!("{REGISTRY}{host}");
-    let of = |project: &Project| secrets.get_key_value(&SecretName::new(project.clone(), &name));
-    of(project).or_else(|| of(&Project::FIRST))
+    let of = |project: &ProjectName| secrets.get_key_value(&SecretName::new(project.clone(), &name));
+    of(project).or_else(|| of(&ProjectName::FIRST))
 }
 
 /// The bytes of a file that a container gets. `None` if `secrets` lacks the file's secret.
-pub fn bytes_of<'a>(file: &'a Content, secrets: &'a TaskSecrets) -> Option<&'a [u8]> {
+pub fn bytes_of<'a>(file: &'a TextOrSecret, secrets: &'a TaskSecrets) -> Option<&'a [u8]> {
     match file {
-        Content::Text(text) => Some(text.as_bytes()),
-        Content::Secret(name) => secrets.get(name).map(SecretValue::as_bytes),
+        TextOrSecret::Text(text) => Some(text.as_bytes()),
+        TextOrSecret::Secret(name) => secrets.get(name).map(SecretValue::as_bytes),
     }
 }
 
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn a_task_gets_the_secrets_of_its_project_that_it_names() {
         let known = |project: &str, name: &str, value: &[u8]| {
-            (SecretName::new(Project::parse(project).expect("a name"), name), SecretValue::new(value.to_vec()))
+            (SecretName::new(ProjectName::parse(project).expect("a name"), name), SecretValue::new(value.to_vec()))
         };
         let known = NodeSecrets::from([known("", "db", b"first"), known("blog", "db", b"second"), known("blog", "key", b"\0")]);
         let secrets = |service: &str, name: &str| {
@@ -199,7 +199,7 @@ mod tests {
         assert_eq!((secrets("web", "db"), secrets("blog/web", "db")), (only(b"first"), only(b"second")));
         assert_eq!(
             secrets("shop/web", "db").expect_err("the project has no such secret"),
-            SecretName::new(Project::of("shop/web"), "db").missing()
+            SecretName::new(ProjectName::of("shop/web"), "db").missing()
         );
         assert_eq!(
             secrets("web", "key").expect_err("the first project has no such secret"),
@@ -211,9 +211,9 @@ mod tests {
 
     #[test]
     fn a_project_uses_its_own_login_or_that_of_the_first() {
-        let name = |project: &str| SecretName::new(Project::parse(project).expect("a name"), "registry/ghcr.io");
+        let name = |project: &str| SecretName::new(ProjectName::parse(project).expect("a name"), "registry/ghcr.io");
         let secrets = BTreeMap::from([(name(""), 1), (name("blog"), 2)]);
-        let used = |project: &str, host| login(&secrets, &Project::parse(project).expect("a name"), host).map(|(_, login)| *login);
+        let used = |project: &str, host| login(&secrets, &ProjectName::parse(project).expect("a name"), host).map(|(_, login)| *login);
         assert_eq!([used("", "ghcr.io"), used("blog", "ghcr.io"), used("shop", "ghcr.io")], [Some(1), Some(2), Some(1)]);
         assert_eq!(used("", "docker.io"), None);
         let read = |text: &str| SecretValue::new(text.into()).as_login().map(|(user, password)| format!("{user} {password}"));

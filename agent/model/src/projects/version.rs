@@ -3,7 +3,7 @@
 //!
 //! Storing a version changes no service and no secret. All of it takes effect with one later log entry, the declaration of its script.
 
-use super::{permissions::Rights, secret::SecretValue};
+use super::{permissions::Permissions, secret::SecretValue};
 use crate::{base::digest::Digest, cluster::admin::PublicKey};
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode, bytes::ByteVec};
@@ -22,7 +22,7 @@ pub type SealedSecrets = BTreeMap<String, StackSecret<ByteVec>>;
 
 /// A version as `disco` sends it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Draft {
+pub struct VersionDraft {
     pub files: BTreeMap<String, String>,
     pub secrets: BTreeMap<String, StackSecret<SecretValue>>,
     /// The images that the plan has shown, by their names in the cluster.
@@ -36,7 +36,7 @@ pub struct Draft {
 
 /// A version as the log has it. See `ModuleSet` for the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Version {
+pub struct ProjectVersion {
     #[n(0)]
     pub files: BTreeMap<String, String>,
     #[n(1)]
@@ -44,7 +44,7 @@ pub struct Version {
     #[n(2)]
     pub images: Option<BTreeMap<String, Digest>>,
     #[n(3)]
-    pub rights: Option<Rights>,
+    pub rights: Option<Permissions>,
     #[n(4)]
     pub commit: Option<String>,
     /// Kind 9.
@@ -57,15 +57,15 @@ pub struct Version {
 
 /// What a plan is made for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PlanOf {
-    Draft(Draft),
+pub enum PlanSubject {
+    Draft(VersionDraft),
     /// The stored version with this number. `None`: the one that was in force before the present one.
     Rollback(Option<u32>),
 }
 
-impl From<BTreeMap<String, String>> for PlanOf {
-    fn from(files: BTreeMap<String, String>) -> PlanOf {
-        PlanOf::Draft(Draft { files, ..Draft::default() })
+impl From<BTreeMap<String, String>> for PlanSubject {
+    fn from(files: BTreeMap<String, String>) -> PlanSubject {
+        PlanSubject::Draft(VersionDraft { files, ..VersionDraft::default() })
     }
 }
 
@@ -74,7 +74,7 @@ impl From<BTreeMap<String, String>> for PlanOf {
 pub struct VersionView {
     pub number: u32,
     pub applied_ms: u64,
-    pub standing: Standing,
+    pub standing: VersionStatus,
     /// The last apply or rollback has chosen it.
     pub is_current: bool,
     /// The version that was in force when this one was applied. The next three fields name what differs from it.
@@ -91,7 +91,7 @@ pub struct VersionView {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum VersionStatus {
     InForce,
     /// The leader has yet to run its script.
     Waiting,
@@ -100,13 +100,13 @@ pub enum Standing {
     Earlier,
 }
 
-impl Standing {
+impl VersionStatus {
     pub fn as_str(self) -> &'static str {
         match self {
-            Standing::InForce => "in_force",
-            Standing::Waiting => "waiting",
-            Standing::Failed => "failed",
-            Standing::Earlier => "earlier",
+            VersionStatus::InForce => "in_force",
+            VersionStatus::Waiting => "waiting",
+            VersionStatus::Failed => "failed",
+            VersionStatus::Earlier => "earlier",
         }
     }
 }

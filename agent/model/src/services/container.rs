@@ -1,6 +1,6 @@
 //! Tasks that run in a container: what a service declares.
 
-use super::container_options::Surroundings;
+use super::container_options::ContainerOptions;
 use crate::{
     base::{digest::Digest, units, units::option},
     network::network_options::{NetworkMode, NetworkOptions},
@@ -18,7 +18,7 @@ use core::fmt;
 use minicbor::{Decode, Encode};
 
 pub use super::image_config::ImageConfig;
-pub use crate::volumes::local_part::{Agreement, Part};
+pub use crate::volumes::local_part::{OverwriteConsent, VolumePart};
 
 /// The name suffix for images that hold a file or folder uploaded with cluster.js. Without it, the image of the folder `./web` could have
 /// the same name as the image made by `build: "./web"`.
@@ -78,14 +78,14 @@ pub struct ContainerSpec {
     /// Files that the container finds at these absolute paths. They are kept in memory, never on the node's disk, because they may be
     /// secrets.
     #[n(17)]
-    pub files: BTreeMap<String, Content>,
+    pub files: BTreeMap<String, TextOrSecret>,
     /// The duration of the task's lease, which is the shortest `on_loss.restore` among the container's volumes; see [`crate::volumes::lease`]. It is
     /// part of the spec, so the state knows it for each task.
     #[n(22)]
     pub lease_ms: Option<u64>,
     /// `None`: all of them are the defaults.
     #[n(23)]
-    pub surroundings: Option<Box<Surroundings>>,
+    pub surroundings: Option<Box<ContainerOptions>>,
     /// `None`: the image was not asked, because the service was declared with an earlier release.
     #[n(24)]
     pub image_volumes: Option<ImageVolumes>,
@@ -109,7 +109,7 @@ pub enum ImageVolumes {
 
 /// A value in cluster.js: a text, or `secret("name")`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Content {
+pub enum TextOrSecret {
     #[n(0)]
     Text(#[n(0)] String),
     /// The name of a secret of the service's project.
@@ -118,11 +118,11 @@ pub enum Content {
 }
 
 /// Formats the value as written in cluster.js: a secret is shown by its name, without its value.
-impl fmt::Display for Content {
+impl fmt::Display for TextOrSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Content::Text(text) => f.write_str(text),
-            Content::Secret(name) => write!(f, "secret(\"{name}\")"),
+            TextOrSecret::Text(text) => f.write_str(text),
+            TextOrSecret::Secret(name) => write!(f, "secret(\"{name}\")"),
         }
     }
 }
@@ -182,7 +182,7 @@ impl ContainerSpec {
                 && old.source.as_declared() == mount.source.as_declared()
         };
         let takes = |mount: &&Mount| match &mount.source {
-            MountSource::Volume(_) if mount.filling != Some(Filling::Nothing) && !mount.read_only => {
+            MountSource::Volume(_) if mount.filling != Some(MountContent::Nothing) && !mount.read_only => {
                 is_own(&mount.path) && self.volumes_of_image().iter().any(|path| contains(&mount.path, path))
             }
             _ => mount.part().is_some_and(|part| part.is_file) && before.mounts.iter().any(|old| is_copy(mount, old)),
@@ -338,12 +338,12 @@ pub struct Mount {
     pub read_only: bool,
     /// What a new volume begins with. `None`: the files that the image has at this path.
     #[n(3)]
-    pub filling: Option<Filling>,
+    pub filling: Option<MountContent>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Filling {
+pub enum MountContent {
     /// `nocopy`.
     #[n(0)]
     Nothing,
@@ -358,7 +358,7 @@ impl Mount {
     }
 
     /// Which part of its volume a file or folder beside cluster.js is.
-    pub fn part(&self) -> Option<&Part> {
+    pub fn part(&self) -> Option<&VolumePart> {
         if let MountSource::Local(files) = &self.source { files.part.as_deref() } else { None }
     }
 }
@@ -391,7 +391,7 @@ pub struct LocalFiles {
     pub path: String,
     /// The packed content. `None`: the folder was not sent, or `FileList` does not have the path yet.
     #[n(1)]
-    pub packed: Option<Packed>,
+    pub packed: Option<PackedContent>,
     /// The volume that holds the files, if a container writes to them or to files around them.
     #[n(2)]
     pub volume: Option<String>,
@@ -400,12 +400,12 @@ pub struct LocalFiles {
     pub fingerprint: Option<Digest>,
     /// `None` although there is a volume: declared with an earlier release. Only a new volume then gets the content of `packed`.
     #[n(4)]
-    pub part: Option<Box<Part>>,
+    pub part: Option<Box<VolumePart>>,
 }
 
 /// The packed content of a file or folder. The image's layer contains it under the name `CONTENT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Packed {
+pub struct PackedContent {
     /// The digest of the image's manifest.
     #[n(0)]
     pub image: Digest,
@@ -463,7 +463,7 @@ impl MountSource {
 impl fmt::Display for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}{}", self.source.as_declared(), self.path, if self.read_only { ":ro" } else { "" })?;
-        if self.filling == Some(Filling::Nothing) {
+        if self.filling == Some(MountContent::Nothing) {
             f.write_str(if self.read_only { ",nocopy" } else { ":nocopy" })?;
         }
         match &self.source {

@@ -36,7 +36,7 @@ pub const LIMITS: [&str; 16] = [
 pub const OPEN_FILES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Surroundings {
+pub struct ContainerOptions {
     /// The service has Compose's defaults: it gets no `PORT` and no variables for its links, and a tmpfs has the mode of the folder that
     /// it covers.
     #[n(0)]
@@ -45,7 +45,7 @@ pub struct Surroundings {
     pub sysctls: BTreeMap<String, String>,
     /// By the names in [`LIMITS`].
     #[n(2)]
-    pub limits: BTreeMap<String, Limit>,
+    pub limits: BTreeMap<String, Ulimit>,
     /// The options of the folders in `ContainerSpec::tmpfs` that have any, in the form that [`Tmpfs::parse`] reads.
     #[n(3)]
     pub tmpfs: BTreeMap<String, String>,
@@ -64,7 +64,7 @@ pub struct Surroundings {
     pub unconfined: bool,
     /// The rights of those `ContainerSpec::files` that are not root's and readable by all.
     #[n(9)]
-    pub files: BTreeMap<String, FileRights>,
+    pub files: BTreeMap<String, FilePermissions>,
     #[n(10)]
     pub network: Option<NetworkOptions>,
     #[n(16)]
@@ -77,7 +77,7 @@ pub struct Surroundings {
     pub device_paths: Option<BTreeMap<String, String>>,
     /// These run in the container after each start, before it counts as running (kind 9).
     #[n(19)]
-    pub post_start: Option<Vec<Hook>>,
+    pub post_start: Option<Vec<LifecycleHook>>,
     /// `Some(true)`: a mount of Docker's socket gets Disco's, even on a node with Docker (kind 9).
     #[n(20)]
     pub docker_api: Option<bool>,
@@ -114,7 +114,7 @@ impl BindOption {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Hook {
+pub struct LifecycleHook {
     #[n(0)]
     pub command: Vec<String>,
     /// `None`: the task's.
@@ -124,14 +124,14 @@ pub struct Hook {
 
 /// `None`: no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Limit {
+pub struct Ulimit {
     #[n(0)]
     pub soft: Option<u64>,
     #[n(1)]
     pub hard: Option<u64>,
 }
 
-impl fmt::Display for Limit {
+impl fmt::Display for Ulimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [soft, hard] = [self.soft, self.hard].map(|limit| limit.map_or("unlimited".into(), |limit| limit.to_string()));
         if soft == hard { f.write_str(&soft) } else { write!(f, "{soft}:{hard}") }
@@ -139,7 +139,7 @@ impl fmt::Display for Limit {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct FileRights {
+pub struct FilePermissions {
     #[n(0)]
     pub uid: u32,
     #[n(1)]
@@ -151,13 +151,13 @@ pub struct FileRights {
     pub adapt: bool,
 }
 
-impl Default for FileRights {
-    fn default() -> FileRights {
-        FileRights { uid: 0, gid: 0, mode: 0o444, adapt: false }
+impl Default for FilePermissions {
+    fn default() -> FilePermissions {
+        FilePermissions { uid: 0, gid: 0, mode: 0o444, adapt: false }
     }
 }
 
-impl Surroundings {
+impl ContainerOptions {
     /// Whether the mount at this path in the container has the option.
     pub fn binds_with(&self, path: &str, option: BindOption) -> bool {
         self.binds.as_ref().and_then(|binds| binds.get(path)).is_some_and(|options| options.contains(&option))
@@ -170,7 +170,7 @@ impl Surroundings {
     /// See `ServiceSpec::options`.
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose. The container shows `tmpfs` together with its folders.
-        let Surroundings {
+        let ContainerOptions {
             compose,
             sysctls,
             limits,
@@ -204,13 +204,13 @@ impl Surroundings {
         let words = |all: &[BindOption]| all.iter().map(|one| one.as_str().into()).collect::<Vec<_>>();
         options.extend(binds.iter().flatten().map(|(path, all)| option(&format!("volumes.{path}"), words(all))));
         options.extend(device_paths.iter().flatten().map(|(device, path)| option(&format!("devices.{device}"), [path.clone()])));
-        for (at, Hook { command, user }) in post_start.iter().flatten().enumerate() {
+        for (at, LifecycleHook { command, user }) in post_start.iter().flatten().enumerate() {
             options.extend([option(&format!("post_start.{at}"), command.clone()), option(&format!("post_start.{at}.user"), user.clone())]);
         }
         options.extend(network.clone().unwrap_or_default().options());
         options.extend(sysctls.iter().map(|(name, value)| option(&format!("sysctls.{name}"), [value.clone()])));
         options.extend(limits.iter().map(|(name, limit)| option(&format!("limits.{name}"), [limit.to_string()])));
-        for (path, FileRights { uid, gid, mode, .. }) in files {
+        for (path, FilePermissions { uid, gid, mode, .. }) in files {
             options.push(option(&format!("files.{path}.rights"), [format!("{uid}:{gid}"), format!("{mode:o}")]));
         }
         options

@@ -32,7 +32,7 @@ impl fmt::Display for DockerTarget {
 
 /// What the cluster knows of a node's Docker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct DockerSeen {
+pub struct DockerObservation {
     /// Empty in the report of a node that watches none.
     #[n(0)]
     pub socket: String,
@@ -41,13 +41,13 @@ pub struct DockerSeen {
     pub trouble: Option<String>,
     /// Only those that services name. A name is missing until the node has looked for it.
     #[n(2)]
-    pub containers: BTreeMap<String, ContainerSeen>,
+    pub containers: BTreeMap<String, ContainerObservation>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct ContainerSeen {
+pub struct ContainerObservation {
     #[n(0)]
-    pub presence: Presence,
+    pub presence: ContainerPresence,
     /// The TCP ports that it exposes.
     #[n(1)]
     pub ports: BTreeSet<u16>,
@@ -55,7 +55,7 @@ pub struct ContainerSeen {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Presence {
+pub enum ContainerPresence {
     #[default]
     #[n(0)]
     Absent,

@@ -1,6 +1,6 @@
 //! What a node needs to answer Docker's API for Disco's tasks. It has no variable and no file, because those may be secrets.
 
-use super::{container::Image, service::PortSpec, task::TaskSeen};
+use super::{container::Image, service::PortSpec, task::TaskReport};
 use crate::base::ids::NodeId;
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -17,7 +17,7 @@ pub struct ContainerView {
     #[n(1)]
     pub ordinal: u16,
     #[n(2)]
-    pub seen: TaskSeen,
+    pub seen: TaskReport,
     /// False once it is being replaced or removed, or its node is lost.
     #[n(3)]
     pub is_wanted: bool,

@@ -1,9 +1,9 @@
 //! Which logs a node must send, and where to.
 
 use super::{
-    container::Content,
+    container::TextOrSecret,
     log_drain::LogDrain,
-    task::{Orders, TaskNumber},
+    task::{NodeOrders, TaskNumber},
 };
 use crate::projects::{
     secret,
@@ -28,16 +28,16 @@ pub struct DrainOrder {
 }
 
 impl DrainOrder {
-    pub fn text<'a>(&'a self, content: &'a Content) -> &'a str {
+    pub fn text<'a>(&'a self, content: &'a TextOrSecret) -> &'a str {
         match content {
-            Content::Text(text) => text,
+            TextOrSecret::Text(text) => text,
             // A value from a file or a pipe often ends with a newline.
-            Content::Secret(name) => self.secrets.get(name).and_then(SecretValue::as_text).unwrap_or_default().trim_end(),
+            TextOrSecret::Secret(name) => self.secrets.get(name).and_then(SecretValue::as_text).unwrap_or_default().trim_end(),
         }
     }
 }
 
-impl Orders {
+impl NodeOrders {
     /// A task that is stopping may have lost its spec and its secrets. So it stays as it was `before`, until it is gone.
     pub fn drains(&self, before: &DrainOrders) -> DrainOrders {
         let mut drains = before.clone();

@@ -4,7 +4,7 @@ use minicbor::{Decode, Encode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Halt {
+pub enum ManualStop {
     /// It still runs, because services that need it are ending.
     #[n(0)]
     Stopping,

@@ -15,16 +15,16 @@ use minicbor::{Decode, Encode};
 pub(crate) const EVERY_MS: u64 = 30_000;
 pub(crate) const TIMEOUT_MS: u64 = 30_000;
 pub(crate) const FAILURES: u32 = 3;
-/// The default for `Health::grace_ms`. Docker has no such setting. The grace period must be long, because a database that is killed while
+/// The default for `HealthSpec::grace_ms`. Docker has no such setting. The grace period must be long, because a database that is killed while
 /// it creates its files may never start again.
 pub const GRACE_MS: u64 = 300_000;
 
 /// A health check as a service or an image declares it. A field that is `None` falls back to the image's value, and then to the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Health {
+pub struct HealthSpec {
     /// `None`: use the image's check.
     #[n(0)]
-    pub check: Option<Check>,
+    pub check: Option<HealthCheck>,
     /// The time from the end of a check to the next one. While the task is starting, checks run more often.
     #[n(1)]
     pub every_ms: Option<u64>,
@@ -43,7 +43,7 @@ pub struct Health {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Check {
+pub enum HealthCheck {
     /// The task is not checked, even if its image has a check.
     #[n(0)]
     Off,
@@ -70,13 +70,13 @@ pub struct HttpCheck {
 /// A health check in which every unset value is filled in from the image or the defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthPlan {
-    pub check: Check,
+    pub check: HealthCheck,
     pub every_ms: u64,
     pub timeout_ms: u64,
     pub limits: HealthLimits,
 }
 
-/// The limits beyond which a task is unhealthy. See [`Health`].
+/// The limits beyond which a task is unhealthy. See [`HealthSpec`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct HealthLimits {
     #[n(0)]
@@ -93,10 +93,10 @@ impl HealthLimits {
 
 impl HealthPlan {
     /// `None`: the task is not checked.
-    pub fn of(service: Option<&Health>, image: Option<&Health>) -> Option<HealthPlan> {
+    pub fn of(service: Option<&HealthSpec>, image: Option<&HealthSpec>) -> Option<HealthPlan> {
         let all = [service, image];
-        let check = all.iter().flatten().find_map(|health| health.check.clone()).filter(|check| *check != Check::Off)?;
-        let first = |field: fn(&Health) -> Option<u64>| all.iter().flatten().find_map(|health| field(health));
+        let check = all.iter().flatten().find_map(|health| health.check.clone()).filter(|check| *check != HealthCheck::Off)?;
+        let first = |field: fn(&HealthSpec) -> Option<u64>| all.iter().flatten().find_map(|health| field(health));
         let failures = all.iter().flatten().find_map(|health| health.failures);
         Some(HealthPlan {
             check,
@@ -110,16 +110,16 @@ impl HealthPlan {
     }
 }
 
-impl Health {
+impl HealthSpec {
     /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
-        let Health { check, every_ms, timeout_ms, failures, grace_ms, headers } = self;
+        let HealthSpec { check, every_ms, timeout_ms, failures, grace_ms, headers } = self;
         let check = check.as_ref().map(|check| match check {
-            Check::Off => option("health", ["false".to_owned()]),
-            Check::Command(command) => option("health.command", command.clone()),
-            Check::Http(HttpCheck { port, path }) => option("health.http", [format!(":{port}{path}")]),
-            Check::Tcp(port) => option("health.tcp", [port.to_string()]),
+            HealthCheck::Off => option("health", ["false".to_owned()]),
+            HealthCheck::Command(command) => option("health.command", command.clone()),
+            HealthCheck::Http(HttpCheck { port, path }) => option("health.http", [format!(":{port}{path}")]),
+            HealthCheck::Tcp(port) => option("health.tcp", [port.to_string()]),
         });
         let mut options = vec![
             option("health.every", every_ms.map(units::duration)),
@@ -138,7 +138,7 @@ impl Health {
 /// reached this state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Milestone {
+pub enum WaitCondition {
     /// The process of at least one copy has started.
     #[n(0)]
     Started,
@@ -156,22 +156,22 @@ pub enum Milestone {
     DoneOrFailed,
 }
 
-impl Milestone {
-    pub const ALL: [Milestone; 5] =
-        [Milestone::Started, Milestone::Healthy, Milestone::Done, Milestone::HealthyOrFailed, Milestone::DoneOrFailed];
+impl WaitCondition {
+    pub const ALL: [WaitCondition; 5] =
+        [WaitCondition::Started, WaitCondition::Healthy, WaitCondition::Done, WaitCondition::HealthyOrFailed, WaitCondition::DoneOrFailed];
 
     pub fn accepts_failure(self) -> bool {
-        matches!(self, Milestone::HealthyOrFailed | Milestone::DoneOrFailed)
+        matches!(self, WaitCondition::HealthyOrFailed | WaitCondition::DoneOrFailed)
     }
 
     /// The word for it in cluster.js.
     pub fn as_str(self) -> &'static str {
         match self {
-            Milestone::Started => "started",
-            Milestone::Healthy => "healthy",
-            Milestone::Done => "done",
-            Milestone::HealthyOrFailed => "healthy-or-failed",
-            Milestone::DoneOrFailed => "done-or-failed",
+            WaitCondition::Started => "started",
+            WaitCondition::Healthy => "healthy",
+            WaitCondition::Done => "done",
+            WaitCondition::HealthyOrFailed => "healthy-or-failed",
+            WaitCondition::DoneOrFailed => "done-or-failed",
         }
     }
 }
@@ -182,18 +182,22 @@ mod tests {
 
     #[test]
     fn a_service_replaces_single_values_of_its_images_check() {
-        let check = |name: &str| Some(Check::Command(vec![name.to_owned()]));
-        let image = Health { check: check("image"), every_ms: Some(5_000), failures: Some(0), ..Health::default() };
-        let of = |service: Option<Health>, image: Option<&Health>| HealthPlan::of(service.as_ref(), image);
+        let check = |name: &str| Some(HealthCheck::Command(vec![name.to_owned()]));
+        let image = HealthSpec { check: check("image"), every_ms: Some(5_000), failures: Some(0), ..HealthSpec::default() };
+        let of = |service: Option<HealthSpec>, image: Option<&HealthSpec>| HealthPlan::of(service.as_ref(), image);
         assert_eq!(of(None, None), None);
-        assert_eq!(of(Some(Health { every_ms: Some(1), ..Health::default() }), None), None, "an interval alone should give no plan");
-        assert_eq!(of(Some(Health { check: Some(Check::Off), ..Health::default() }), Some(&image)), None);
+        assert_eq!(
+            of(Some(HealthSpec { every_ms: Some(1), ..HealthSpec::default() }), None),
+            None,
+            "an interval alone should give no plan"
+        );
+        assert_eq!(of(Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() }), Some(&image)), None);
         let own = of(None, Some(&image)).expect("the image has a check");
         assert_eq!((own.every_ms, own.timeout_ms, own.limits), (5_000, TIMEOUT_MS, HealthLimits { failures: 1, grace_ms: GRACE_MS }));
-        let slower = of(Some(Health { every_ms: Some(9_000), failures: Some(7), ..Health::default() }), Some(&image));
+        let slower = of(Some(HealthSpec { every_ms: Some(9_000), failures: Some(7), ..HealthSpec::default() }), Some(&image));
         let slower = slower.expect("the image has a check");
         assert_eq!((Some(slower.check), slower.every_ms, slower.limits.failures), (check("image"), 9_000, 7));
-        let other = of(Some(Health { check: check("other"), ..Health::default() }), Some(&image)).expect("the service has a check");
+        let other = of(Some(HealthSpec { check: check("other"), ..HealthSpec::default() }), Some(&image)).expect("the service has a check");
         assert_eq!(Some(other.check), check("other"));
     }
 }

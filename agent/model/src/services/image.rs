@@ -2,7 +2,7 @@
 
 use crate::{
     base::digest::Digest,
-    projects::{builds::Architectures, project::Project},
+    projects::{builds::Architectures, project::ProjectName},
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -41,10 +41,10 @@ pub fn full_name(name: &str) -> String {
 /// Returns the project that owns a local image name, or `None` for any other image name. A local name refers to a file or folder beside
 /// cluster.js, like `./app.tar`, from which `disco apply` makes and pushes an image. In the cluster, such a name begins with the project's
 /// name: `blog/./app.tar`.
-pub fn owner(name: &str) -> Option<Project> {
+pub fn owner(name: &str) -> Option<ProjectName> {
     match name.starts_with("./") {
-        true => Some(Project::FIRST),
-        false => Project::parse(name.split_once("/./")?.0),
+        true => Some(ProjectName::FIRST),
+        false => ProjectName::parse(name.split_once("/./")?.0),
     }
 }
 
@@ -59,7 +59,7 @@ pub struct ImageView {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum ImageNews {
+pub enum ImageFetchEvent {
     /// The percentage of the image that the node has fetched.
     #[n(0)]
     Percent(#[n(0)] u8),

@@ -1,6 +1,6 @@
 //! What the configuration of an image contains.
 
-use super::health::Health;
+use super::health::HealthSpec;
 use crate::base::digest::Digest;
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -30,7 +30,7 @@ pub struct ImageConfig {
     #[n(7)]
     pub volumes: Vec<String>,
     #[n(8)]
-    pub health: Option<Health>,
+    pub health: Option<HealthSpec>,
     /// The lowest TCP port of `EXPOSE`. Earlier releases have not kept it.
     #[n(9)]
     pub port: Option<u16>,

@@ -1,6 +1,6 @@
 //! The option `logs`: the receiver outside the cluster to which nodes send the output of a service.
 
-use super::container::Content;
+use super::container::TextOrSecret;
 use crate::base::units::option;
 use alloc::{
     collections::BTreeMap,
@@ -25,12 +25,12 @@ pub fn is_tag(text: &str) -> bool {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LogDrain {
-    /// See [`Receiver::parse`].
+    /// See [`LogReceiver::parse`].
     #[n(0)]
-    pub to: Content,
+    pub to: TextOrSecret,
     /// The names are in lower case. The parts of a value are joined.
     #[n(1)]
-    pub headers: BTreeMap<String, Vec<Content>>,
+    pub headers: BTreeMap<String, Vec<TextOrSecret>>,
     /// Takes the place of the service's name.
     #[n(2)]
     pub tag: Option<String>,
@@ -48,7 +48,7 @@ pub struct LogDrain {
 impl LogDrain {
     pub fn secrets(&self) -> impl Iterator<Item = &String> {
         let parts = self.headers.values().flatten().chain([&self.to]);
-        parts.filter_map(|part| if let Content::Secret(name) = part { Some(name) } else { None })
+        parts.filter_map(|part| if let TextOrSecret::Secret(name) = part { Some(name) } else { None })
     }
 
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
@@ -60,13 +60,14 @@ impl LogDrain {
             option("logs.root", root.clone()),
             option("logs.requests", requests.map(|is_on| is_on.to_string())),
         ];
-        options.extend(headers.iter().map(|(name, parts)| option(&format!("logs.headers.{name}"), parts.iter().map(Content::to_string))));
+        options
+            .extend(headers.iter().map(|(name, parts)| option(&format!("logs.headers.{name}"), parts.iter().map(TextOrSecret::to_string))));
         options
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Receiver<'a> {
+pub enum LogReceiver<'a> {
     Web,
     Udp(&'a str, u16),
     Tcp(&'a str, u16),
@@ -75,19 +76,19 @@ pub enum Receiver<'a> {
     Unix(&'a str),
 }
 
-impl Receiver<'_> {
+impl LogReceiver<'_> {
     pub const FORMS: &'static str =
         "https://…, http://…, syslog+tls://HOST:PORT, syslog+tcp://HOST:PORT, syslog+udp://HOST:PORT or syslog+unix:///PATH";
 
-    /// Reads one of [`Receiver::FORMS`]. The ports may be left out.
-    pub fn parse(url: &str) -> Option<Receiver<'_>> {
+    /// Reads one of [`LogReceiver::FORMS`]. The ports may be left out.
+    pub fn parse(url: &str) -> Option<LogReceiver<'_>> {
         let (scheme, rest) = url.split_once("://").filter(|_| url.bytes().all(|byte| byte.is_ascii_graphic()))?;
         match scheme {
-            "https" | "http" => rest.starts_with(|first| !"/?#:".contains(first)).then_some(Receiver::Web),
-            "syslog+udp" => host_and_port(rest, 514).map(|(host, port)| Receiver::Udp(host, port)),
-            "syslog+tcp" => host_and_port(rest, 514).map(|(host, port)| Receiver::Tcp(host, port)),
-            "syslog+tls" => host_and_port(rest, 6514).map(|(host, port)| Receiver::Tls(host, port)),
-            "syslog+unix" => rest.starts_with('/').then_some(Receiver::Unix(rest)),
+            "https" | "http" => rest.starts_with(|first| !"/?#:".contains(first)).then_some(LogReceiver::Web),
+            "syslog+udp" => host_and_port(rest, 514).map(|(host, port)| LogReceiver::Udp(host, port)),
+            "syslog+tcp" => host_and_port(rest, 514).map(|(host, port)| LogReceiver::Tcp(host, port)),
+            "syslog+tls" => host_and_port(rest, 6514).map(|(host, port)| LogReceiver::Tls(host, port)),
+            "syslog+unix" => rest.starts_with('/').then_some(LogReceiver::Unix(rest)),
             _ => None,
         }
     }
@@ -104,7 +105,7 @@ fn host_and_port(text: &str, usual_port: u16) -> Option<(&str, u16)> {
 
 /// Why lines of a service do not arrive.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum DrainTrouble {
+pub enum DrainProblem {
     #[n(0)]
     Fails {
         #[n(0)]

@@ -2,7 +2,7 @@
 //!
 //! It runs as a service of its own, like `web~before`, which exists only meanwhile. The name is always the same, so two cannot run at once.
 
-use super::service::{Reserve, ServiceSpec, single_of};
+use super::service::{Reservation, ServiceSpec, single_of};
 use alloc::{format, string::String};
 
 pub use super::service_options::Migration;
@@ -37,7 +37,7 @@ impl ServiceSpec {
             stop_timeout_ms: self.stop_timeout_ms,
             update: self.update,
             // The old tasks make no room for it, so on a full node it would wait for ever. Its limits stay.
-            reserve: Some(Reserve::default()),
+            reserve: Some(Reservation::default()),
             ..self.for_single_task()
         })
     }

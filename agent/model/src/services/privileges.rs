@@ -33,7 +33,7 @@ pub const USUAL_CAPABILITIES: [&str; 13] = [
 const PRIORITY_LIMITS: [&str; 2] = ["nice", "rtprio"];
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NodeRight {
+pub enum NodePrivilege {
     /// The service has no image. `user` is the user of the machine that it names.
     NoContainer {
         user: Option<String>,
@@ -66,50 +66,50 @@ pub enum NodeRight {
     DockerContainer(DockerTarget),
 }
 
-impl fmt::Display for NodeRight {
+impl fmt::Display for NodePrivilege {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NodeRight::NoContainer { user: None } => f.write_str("runs outside a container"),
-            NodeRight::NoContainer { user: Some(user) } => write!(f, "runs outside a container, as the node's user `{user}`"),
-            NodeRight::Privileged => f.write_str("is privileged"),
-            NodeRight::Capability(name) if name == "ALL" => f.write_str("has all capabilities"),
-            NodeRight::Capability(name) => write!(f, "has the capability {name}"),
-            NodeRight::Device(path) => write!(f, "uses the node's device {path}"),
-            NodeRight::HostNetwork => f.write_str("uses the node's network"),
-            NodeRight::SendsLogs => f.write_str("makes the node connect to `logs.to`"),
-            NodeRight::HostProcesses => f.write_str("sees the node's processes"),
-            NodeRight::NoSyscallFilter => f.write_str("has no filter for system calls"),
-            NodeRight::Folder { path, writable: true } => write!(f, "writes to the node's {path}"),
-            NodeRight::Folder { path, writable: false } => write!(f, "reads the node's {path}"),
-            NodeRight::Nfs(source) => write!(f, "makes the node mount the NFS share {source}"),
-            NodeRight::DeviceFiles(path) => write!(f, "may use device files in {path}"),
-            NodeRight::Priority(limit) => write!(f, "may raise its priority on the node (`limits.{limit}`)"),
-            NodeRight::Address(address) => write!(f, "makes the node connect to {address}"),
-            NodeRight::DockerSocket(path) => write!(f, "controls the node's Docker through {path}, which makes it root there"),
-            NodeRight::DockerContainer(target) => write!(f, "leads to {target}"),
+            NodePrivilege::NoContainer { user: None } => f.write_str("runs outside a container"),
+            NodePrivilege::NoContainer { user: Some(user) } => write!(f, "runs outside a container, as the node's user `{user}`"),
+            NodePrivilege::Privileged => f.write_str("is privileged"),
+            NodePrivilege::Capability(name) if name == "ALL" => f.write_str("has all capabilities"),
+            NodePrivilege::Capability(name) => write!(f, "has the capability {name}"),
+            NodePrivilege::Device(path) => write!(f, "uses the node's device {path}"),
+            NodePrivilege::HostNetwork => f.write_str("uses the node's network"),
+            NodePrivilege::SendsLogs => f.write_str("makes the node connect to `logs.to`"),
+            NodePrivilege::HostProcesses => f.write_str("sees the node's processes"),
+            NodePrivilege::NoSyscallFilter => f.write_str("has no filter for system calls"),
+            NodePrivilege::Folder { path, writable: true } => write!(f, "writes to the node's {path}"),
+            NodePrivilege::Folder { path, writable: false } => write!(f, "reads the node's {path}"),
+            NodePrivilege::Nfs(source) => write!(f, "makes the node mount the NFS share {source}"),
+            NodePrivilege::DeviceFiles(path) => write!(f, "may use device files in {path}"),
+            NodePrivilege::Priority(limit) => write!(f, "may raise its priority on the node (`limits.{limit}`)"),
+            NodePrivilege::Address(address) => write!(f, "makes the node connect to {address}"),
+            NodePrivilege::DockerSocket(path) => write!(f, "controls the node's Docker through {path}, which makes it root there"),
+            NodePrivilege::DockerContainer(target) => write!(f, "leads to {target}"),
         }
     }
 }
 
 impl ServiceSpec {
     /// What the service gets of its node, sorted. Empty for an ordinary container.
-    pub fn node_rights(&self) -> Vec<NodeRight> {
+    pub fn node_rights(&self) -> Vec<NodePrivilege> {
         let mut rights = Vec::new();
         match (&self.container, self.is_external()) {
             (Some(container), _) => of_container(container, &mut rights),
-            (None, false) => rights.push(NodeRight::NoContainer { user: self.user.clone() }),
+            (None, false) => rights.push(NodePrivilege::NoContainer { user: self.user.clone() }),
             (None, true) => {}
         }
-        rights.extend(self.external.clone().map(NodeRight::Address));
-        rights.extend(self.logs.as_ref().map(|_| NodeRight::SendsLogs));
-        rights.extend(self.docker.as_deref().cloned().map(NodeRight::DockerContainer));
+        rights.extend(self.external.clone().map(NodePrivilege::Address));
+        rights.extend(self.logs.as_ref().map(|_| NodePrivilege::SendsLogs));
+        rights.extend(self.docker.as_deref().cloned().map(NodePrivilege::DockerContainer));
         rights.sort();
         rights.dedup();
         rights
     }
 }
 
-fn of_container(container: &ContainerSpec, rights: &mut Vec<NodeRight>) {
+fn of_container(container: &ContainerSpec, rights: &mut Vec<NodePrivilege>) {
     // The pattern has no `..` on purpose: whoever adds an option must decide here whether it gives something of the node.
     let ContainerSpec {
         mounts,
@@ -137,27 +137,27 @@ fn of_container(container: &ContainerSpec, rights: &mut Vec<NodeRight>) {
         volumes_from: _,
         shares: _,
     } = container;
-    rights.extend(privileged.then_some(NodeRight::Privileged));
-    rights.extend(host_network.then_some(NodeRight::HostNetwork));
-    rights.extend(host_pids.then_some(NodeRight::HostProcesses));
+    rights.extend(privileged.then_some(NodePrivilege::Privileged));
+    rights.extend(host_network.then_some(NodePrivilege::HostNetwork));
+    rights.extend(host_pids.then_some(NodePrivilege::HostProcesses));
     let unusual = capabilities_added.iter().filter(|name| !USUAL_CAPABILITIES.contains(&name.as_str()));
-    rights.extend(unusual.cloned().map(NodeRight::Capability));
-    rights.extend(devices.iter().cloned().map(NodeRight::Device));
+    rights.extend(unusual.cloned().map(NodePrivilege::Capability));
+    rights.extend(devices.iter().cloned().map(NodePrivilege::Device));
     for mount in mounts {
         if let MountSource::Nfs(share) = &mount.source {
-            rights.push(NodeRight::Nfs(share.source.clone()));
+            rights.push(NodePrivilege::Nfs(share.source.clone()));
         }
         if let MountSource::Node(path) = &mount.source {
             rights.push(match is_socket(path) {
-                true => NodeRight::DockerSocket(path.clone()),
-                false => NodeRight::Folder { path: path.clone(), writable: !mount.read_only },
+                true => NodePrivilege::DockerSocket(path.clone()),
+                false => NodePrivilege::Folder { path: path.clone(), writable: !mount.read_only },
             });
         }
     }
     let Some(surroundings) = surroundings else { return };
-    rights.extend(surroundings.unconfined.then_some(NodeRight::NoSyscallFilter));
+    rights.extend(surroundings.unconfined.then_some(NodePrivilege::NoSyscallFilter));
     let with_devices = surroundings.tmpfs.iter().filter(|(_, options)| Tmpfs::parse(options).is_ok_and(|tmpfs| tmpfs.dev));
-    rights.extend(with_devices.map(|(path, _)| NodeRight::DeviceFiles(path.clone())));
+    rights.extend(with_devices.map(|(path, _)| NodePrivilege::DeviceFiles(path.clone())));
     let raised = surroundings.limits.iter().filter(|(name, limit)| PRIORITY_LIMITS.contains(&name.as_str()) && limit.hard != Some(0));
-    rights.extend(raised.map(|(name, _)| NodeRight::Priority(name.clone())));
+    rights.extend(raised.map(|(name, _)| NodePrivilege::Priority(name.clone())));
 }

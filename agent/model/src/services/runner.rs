@@ -10,13 +10,13 @@ use crate::{
         ids::{ClusterId, NodeId},
         limits::LARGE_MESSAGE_BYTES_MAX,
     },
-    cluster::share::{Share, ShareTrouble},
-    network::{switch::Traffic, table::Address},
+    cluster::share::{ResourceShare, ShareProblem},
+    network::{switch::ConnectionCounts, table::Ipv4Address},
     projects::secret::TaskSecrets,
     services::{
         container::ImageConfig,
         docker::DockerQuery,
-        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
@@ -51,7 +51,7 @@ pub struct NodeInfo {
     /// What all tasks together may take.
     #[n(14)]
     #[cbor(default)]
-    pub share: Share,
+    pub share: ResourceShare,
 }
 
 /// A program to run in the environment of a task.
@@ -85,7 +85,7 @@ pub struct TerminalSize {
 
 /// The answer to [`Request::Usage`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Usage {
+pub struct NodeUsage {
     #[n(0)]
     pub tasks: Vec<TaskUsage>,
 }
@@ -143,7 +143,7 @@ pub enum ExecOutput {
     Err(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
     /// Always the last message.
     #[n(4)]
-    Ended(#[n(0)] Exit),
+    Ended(#[n(0)] ProcessExit),
 }
 
 /// From the daemon to the runner.
@@ -174,13 +174,13 @@ pub enum Request {
         #[n(1)]
         user: String,
     },
-    /// The first and only request on a connection of its own. [`Usage`] follows.
+    /// The first and only request on a connection of its own. [`NodeUsage`] follows.
     #[n(3)]
     Usage,
     /// The first and only request on a connection of its own. The SHA-256 of the runner's program follows, in hex.
     #[n(4)]
     Program,
-    /// The first and only request on a connection of its own. Asks the runner to replace its program. [`Renewal`] follows. Only a process
+    /// The first and only request on a connection of its own. Asks the runner to replace its program. [`RenewResult`] follows. Only a process
     /// that already has the runner's privileges may ask for this.
     #[n(5)]
     Renew {
@@ -368,7 +368,7 @@ pub enum LinkRequest {
     #[n(6)]
     BeginSuccessor {
         #[n(0)]
-        role: Resident,
+        role: ResidentProcess,
         #[n(1)]
         folder: String,
         #[n(2)]
@@ -394,7 +394,7 @@ pub enum LinkRequest {
     Switch {
         /// See `NetworkTable::own`.
         #[n(0)]
-        own: Address,
+        own: Ipv4Address,
         /// See [`NodeInfo::host`].
         #[n(1)]
         host: String,
@@ -433,7 +433,7 @@ pub enum LinkRequest {
 /// A process of a node that keeps running while the daemon restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Resident {
+pub enum ResidentProcess {
     #[n(0)]
     Runner,
     #[n(1)]
@@ -442,13 +442,13 @@ pub enum Resident {
     Ingress,
 }
 
-impl Resident {
+impl ResidentProcess {
     /// The word after `discod` in its command line.
     pub fn name(self) -> &'static str {
         match self {
-            Resident::Runner => "runner",
-            Resident::Links => "links",
-            Resident::Ingress => "ingress",
+            ResidentProcess::Runner => "runner",
+            ResidentProcess::Links => "links",
+            ResidentProcess::Ingress => "ingress",
         }
     }
 }
@@ -456,14 +456,14 @@ impl Resident {
 /// A resident process that runs another program than its node's daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OldProcess {
-    pub role: Resident,
+    pub role: ResidentProcess,
     /// 0: not known.
     pub pid: u32,
-    pub why: WhyOld,
+    pub why: OldProcessCause,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WhyOld {
+pub enum OldProcessCause {
     /// The daemon will renew it shortly, or when its own program is confirmed.
     Pending,
     /// It takes no new connections, and exits when its open ones have ended.
@@ -479,20 +479,27 @@ pub enum WhyOld {
 impl OldProcess {
     /// `None`: the role or the code is from a newer release.
     pub fn parse(role: &str, pid: u32, code: &str, why: &str) -> Option<OldProcess> {
-        let role = [Resident::Runner, Resident::Links, Resident::Ingress].into_iter().find(|known| known.name() == role)?;
-        let all = [WhyOld::Pending, WhyOld::HasConnections, WhyOld::NeedsRoot, WhyOld::FollowsRunner, WhyOld::Failed(why.into())];
+        let role =
+            [ResidentProcess::Runner, ResidentProcess::Links, ResidentProcess::Ingress].into_iter().find(|known| known.name() == role)?;
+        let all = [
+            OldProcessCause::Pending,
+            OldProcessCause::HasConnections,
+            OldProcessCause::NeedsRoot,
+            OldProcessCause::FollowsRunner,
+            OldProcessCause::Failed(why.into()),
+        ];
         Some(OldProcess { role, pid, why: all.into_iter().find(|known| known.code() == code)? })
     }
 }
 
-impl WhyOld {
+impl OldProcessCause {
     pub fn code(&self) -> &'static str {
         match self {
-            WhyOld::Pending => "pending",
-            WhyOld::HasConnections => "has_connections",
-            WhyOld::NeedsRoot => "needs_root",
-            WhyOld::FollowsRunner => "follows_runner",
-            WhyOld::Failed(_) => "failed",
+            OldProcessCause::Pending => "pending",
+            OldProcessCause::HasConnections => "has_connections",
+            OldProcessCause::NeedsRoot => "needs_root",
+            OldProcessCause::FollowsRunner => "follows_runner",
+            OldProcessCause::Failed(_) => "failed",
         }
     }
 }
@@ -541,9 +548,9 @@ pub enum LinkAnswer {
     },
     /// The address of a task in the switch.
     #[n(8)]
-    InSwitch(#[n(0)] Address),
+    InSwitch(#[n(0)] Ipv4Address),
     #[n(9)]
-    Traffic(#[n(0)] Vec<Traffic>),
+    Traffic(#[n(0)] Vec<ConnectionCounts>),
     /// Like `sshd (process 12)`.
     #[n(10)]
     Holder(#[n(0)] String),
@@ -551,7 +558,7 @@ pub enum LinkAnswer {
 
 /// The answer to [`Request::Renew`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Renewal {
+pub enum RenewResult {
     /// The new program sends this when it has found all tasks.
     #[n(0)]
     Done,
@@ -611,5 +618,5 @@ pub enum Reply {
     Done(#[n(0)] u64),
     /// Only for a daemon that has set a share.
     #[n(210)]
-    Share(#[n(0)] ShareTrouble),
+    Share(#[n(0)] ShareProblem),
 }

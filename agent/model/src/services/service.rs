@@ -1,17 +1,17 @@
 //! Services as they are declared, and how newer copies replace older ones.
 
 use super::{
-    container::{ContainerSpec, Content, MountSource},
-    container_options::Surroundings,
+    container::{ContainerSpec, MountSource, TextOrSecret},
+    container_options::ContainerOptions,
     docker::{DockerTarget, is_socket},
-    health::{Check, Health, Milestone},
+    health::{HealthCheck, HealthSpec, WaitCondition},
     log_drain::LogDrain,
     schedule::Schedule,
 };
 use crate::{
     base::{codec, ids::NodeId, limits::NAME_BYTES_MAX, units, units::option},
-    network::public::Public,
-    projects::{deploy_record::Source, key_socket::KeyAccess},
+    network::public::PublicSpec,
+    projects::{deploy_record::DeploySource, key_socket::KeyAccess},
 };
 use alloc::{
     borrow::ToOwned,
@@ -25,7 +25,7 @@ use alloc::{
 use core::ops::RangeInclusive;
 use minicbor::{Decode, Encode};
 
-pub use super::service_options::{PortScope, PortSpec, Replicas, Reserve, Restart, RestartPolicy, STOP_SIGNALS, Update};
+pub use super::service_options::{PortScope, PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec, STOP_SIGNALS, UpdateSpec};
 
 /// The Unix user ids that services get. Login accounts and system packages use lower ids (login.defs(5), Debian policy 9.2.2). Ids from
 /// 100,000 on are reserved for the containers of login accounts (subuid(5)).
@@ -98,12 +98,12 @@ pub struct ServiceSpec {
     #[n(11)]
     pub avoid: Vec<String>,
     #[n(12)]
-    pub restart: Restart,
+    pub restart: RestartSpec,
     /// A task without a health check counts as running when it has stayed up for this long.
     #[n(13)]
     pub grace_ms: u64,
     #[n(14)]
-    pub update: Update,
+    pub update: UpdateSpec,
     /// `update.before`: the command of a migration (`model::services::migration`).
     #[n(36)]
     pub before: Option<Vec<String>>,
@@ -115,11 +115,11 @@ pub struct ServiceSpec {
     pub env_secrets: Option<BTreeMap<String, String>>,
     /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms` decides.
     #[n(17)]
-    pub health: Option<Health>,
+    pub health: Option<HealthSpec>,
     /// The milestones that other services must reach before this service starts for the first time or is updated. At a boot, it waits
     /// for those on its own node.
     #[n(18)]
-    pub after: Option<BTreeMap<String, Milestone>>,
+    pub after: Option<BTreeMap<String, WaitCondition>>,
     /// If set, the program does not run permanently. It is started at the scheduled times and runs until it exits.
     #[n(19)]
     pub schedule: Option<Box<Schedule>>,
@@ -137,10 +137,10 @@ pub struct ServiceSpec {
     pub command_secrets: Option<BTreeMap<u32, String>>,
     /// The domain names under which visitors reach the service.
     #[n(23)]
-    pub public: Option<Box<Public>>,
+    pub public: Option<Box<PublicSpec>>,
     /// `None`: the limits `memory` and `cpus_milli` are reserved.
     #[n(24)]
-    pub reserve: Option<Reserve>,
+    pub reserve: Option<Reservation>,
     /// The service restarts whenever one of these services is restarted or updated.
     #[n(25)]
     pub restart_with: Option<Vec<String>>,
@@ -159,7 +159,7 @@ pub struct ServiceSpec {
     pub builds_on: Option<NodeId>,
     /// Set if `cluster.deploy` has declared the service.
     #[n(35)]
-    pub deploy: Option<Box<Source>>,
+    pub deploy: Option<Box<DeploySource>>,
     /// `Some(true)`: volunteers' nodes may get its secrets and volumes (kind 9).
     #[n(42)]
     pub on_volunteers: Option<bool>,
@@ -181,9 +181,9 @@ impl Default for ServiceSpec {
             cpus_milli: None,
             labels: BTreeMap::new(),
             avoid: Vec::new(),
-            restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: None },
+            restart: RestartSpec { policy: RestartPolicy::Always, backoff_ms: 500, max: None },
             grace_ms: 1_000,
-            update: Update::default(),
+            update: UpdateSpec::default(),
             before: None,
             container: None,
             env_secrets: None,
@@ -223,7 +223,7 @@ impl ServiceSpec {
     pub fn kind(&self) -> u32 {
         let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
         if self.on_volunteers.is_some()
-            || self.surroundings().is_some_and(Surroundings::is_of_kind_9)
+            || self.surroundings().is_some_and(ContainerOptions::is_of_kind_9)
             || self.after.iter().flatten().any(|(_, milestone)| milestone.accepts_failure())
             || self.container.iter().flat_map(|container| &container.devices).any(|device| device == "/dev")
             || self.shares_volumes_among_tasks()
@@ -273,8 +273,10 @@ impl ServiceSpec {
     }
 
     /// What a node must have free for one task. Tasks that sleep take turns, so their limits are not reserved.
-    pub fn reserved(&self) -> Reserve {
-        self.reserve.or(self.sleep_ms.map(|_| Reserve::default())).unwrap_or(Reserve { memory: self.memory, cpus_milli: self.cpus_milli })
+    pub fn reserved(&self) -> Reservation {
+        self.reserve
+            .or(self.sleep_ms.map(|_| Reservation::default()))
+            .unwrap_or(Reservation { memory: self.memory, cpus_milli: self.cpus_milli })
     }
 
     /// Whether the service is declared with at most one copy.
@@ -288,7 +290,7 @@ impl ServiceSpec {
         has_volume && self.is_of_compose() && matches!(self.replicas, Replicas::Count(2..))
     }
 
-    pub fn surroundings(&self) -> Option<&Surroundings> {
+    pub fn surroundings(&self) -> Option<&ContainerOptions> {
         self.container.as_ref()?.surroundings.as_deref()
     }
 
@@ -300,7 +302,7 @@ impl ServiceSpec {
     /// The names of the secrets that a node needs for each task.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let files = self.container.iter().flat_map(|container| container.files.values());
-        let files = files.filter_map(|content| if let Content::Secret(name) = content { Some(name) } else { None });
+        let files = files.filter_map(|content| if let TextOrSecret::Secret(name) = content { Some(name) } else { None });
         let arguments = self.command_secrets.iter().flat_map(BTreeMap::values);
         let of_logs = self.logs.iter().flat_map(|logs| logs.secrets());
         self.env_secrets.iter().flat_map(BTreeMap::values).chain(arguments).chain(files).chain(of_logs).map(String::as_str)
@@ -339,14 +341,14 @@ impl ServiceSpec {
         // This count is not the number of tasks: `replicas_by_hand` sets that number to one. Replace `EveryNode` with two and not with one,
         // because with a count of one, `data` would bind the service to the node whose folders it writes to.
         let replicas = if matches!(self.replicas, Replicas::Count(_)) { self.replicas } else { Replicas::Count(2) };
-        let restart = Restart { policy: RestartPolicy::Never, ..self.restart };
+        let restart = RestartSpec { policy: RestartPolicy::Never, ..self.restart };
         // Remove the fixed ports, because the service's regular tasks already use them.
         let scope = |port: &PortSpec| port.scope.filter(|scope| *scope == PortScope::Closed);
         let ports = self.ports.iter().map(|port| PortSpec { public: None, at: None, scope: scope(port), ..port.clone() }).collect();
         let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
-        let update = Update::default();
+        let update = UpdateSpec::default();
         // The service's health check would fail, because this task does not run the service's program.
-        let health = Some(Health { check: Some(Check::Off), ..Health::default() });
+        let health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() });
         // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
         let (after, schedule, public, restart_with) = (None, None, None, None);
         let networks = self.networks.as_ref().map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
@@ -457,7 +459,7 @@ impl ServiceSpec {
             builds_on: _,
             on_volunteers,
         } = self;
-        let secret = |name: &String| Content::Secret(name.clone()).to_string();
+        let secret = |name: &String| TextOrSecret::Secret(name.clone()).to_string();
         let mut command = command.clone();
         for (at, name) in command_secrets.iter().flatten() {
             command.get_mut(*at as usize).into_iter().for_each(|argument| *argument = secret(name));
@@ -507,7 +509,7 @@ impl ServiceSpec {
         if health.as_ref().is_none_or(|health| health.grace_ms.is_none()) {
             options.push(option("health.grace", [units::duration(*grace_ms)]));
         }
-        options.extend(health.iter().flat_map(Health::options));
+        options.extend(health.iter().flat_map(HealthSpec::options));
         if let Some(Schedule { cron, zone, overlap }) = schedule.as_deref() {
             options.push(option("schedule", [cron.clone()]));
             options.extend(zone.iter().map(|zone| option("schedule.zone", [zone.name.clone()])));
@@ -528,9 +530,9 @@ impl ServiceSpec {
             ports: s.ports.iter().map(|port| PortSpec { scope: None, ..port.clone() }).collect(),
             stop_signal: 0,
             stop_timeout_ms: 0,
-            restart: Restart { policy: RestartPolicy::Always, backoff_ms: 0, max: None },
+            restart: RestartSpec { policy: RestartPolicy::Always, backoff_ms: 0, max: None },
             grace_ms: 0,
-            update: Update::default(),
+            update: UpdateSpec::default(),
             before: None,
             after: None,
             public: None,
@@ -554,7 +556,7 @@ impl ServiceSpec {
         self.external.is_some() || self.docker.is_some()
     }
 
-    /// See `Surroundings::docker_api`.
+    /// See `ContainerOptions::docker_api`.
     pub fn chooses_docker_api(&self) -> bool {
         self.surroundings().is_some_and(|around| around.docker_api.is_some())
     }

@@ -98,7 +98,7 @@ impl fmt::Display for PortSpec {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Restart {
+pub struct RestartSpec {
     #[n(0)]
     pub policy: RestartPolicy,
     /// The wait before the first restart. The wait doubles with each restart, up to a minute. After the task has stayed up for a minute,
@@ -149,7 +149,7 @@ pub const STOP_SIGNALS: [(&str, u32); 8] =
     [("SIGHUP", 1), ("SIGINT", 2), ("SIGQUIT", 3), ("SIGKILL", 9), ("SIGUSR1", 10), ("SIGUSR2", 12), ("SIGTERM", 15), ("SIGWINCH", 28)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Update {
+pub struct UpdateSpec {
     /// Whether the new copy starts before the old one stops.
     #[n(0)]
     pub start_first: bool,
@@ -171,15 +171,15 @@ pub struct Update {
     pub written_rollback: Option<bool>,
 }
 
-impl Default for Update {
-    fn default() -> Update {
-        Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 300_000, shares_data: None, written_rollback: None }
+impl Default for UpdateSpec {
+    fn default() -> UpdateSpec {
+        UpdateSpec { start_first: true, parallel: 1, rollback: false, deadline_ms: 300_000, shares_data: None, written_rollback: None }
     }
 }
 
 /// What placement sets aside for each task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Reserve {
+pub struct Reservation {
     /// Bytes.
     #[n(0)]
     pub memory: Option<u64>,

@@ -1,8 +1,8 @@
 //! What the cluster stores of a service: its versions, and how far the newest one is rolled out.
 
 use super::{
-    halt::Halt,
-    schedule::{Runs, Schedule},
+    halt::ManualStop,
+    schedule::{Schedule, ScheduledRuns},
     service::ServiceSpec,
     service_options::Migration,
     task_report::HeldFiles,
@@ -50,7 +50,7 @@ pub struct ServiceRecord {
     pub healthy: bool,
     /// `None`: the service has no schedule.
     #[n(8)]
-    pub runs: Option<Box<Runs>>,
+    pub runs: Option<Box<ScheduledRuns>>,
     /// The version created by the most recent restart or secret change. Tasks of earlier versions must be replaced, even if a later
     /// version has the same program.
     #[n(9)]
@@ -78,7 +78,7 @@ pub struct ServiceRecord {
     pub unmigrated: Option<Vec<u64>>,
     /// Set from `disco stop` until the service runs again (kind 8).
     #[n(31)]
-    pub halt: Option<Halt>,
+    pub halt: Option<ManualStop>,
     /// See `ServiceSpec::deploy`.
     #[n(18)]
     pub deploy: Option<Box<DeployRecord>>,

@@ -5,7 +5,7 @@
 
 use super::{
     service::ServiceSpec,
-    task_report::{TaskSeen, TaskState},
+    task_report::{TaskReport, TaskState},
 };
 use crate::base::ids::TaskNumber;
 use alloc::{
@@ -20,7 +20,7 @@ pub const ASLEEP: &str = "asleep";
 
 /// A task of a service with `sleep`, in the table of its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Sleeper {
+pub struct SleepableTask {
     #[n(0)]
     pub service: String,
     /// `None`: it must stay awake for now, because callers would not find it.
@@ -38,7 +38,7 @@ pub struct Sleeper {
 
 /// From `discod links` to the daemon. It holds until the next one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Demand {
+pub struct WakeDemand {
     #[n(0)]
     pub number: u64,
     #[n(1)]
@@ -49,22 +49,22 @@ pub struct Demand {
 
 /// From the daemon to `discod links`: how this node's tasks with `sleep` stand.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Supply {
-    /// The number of the newest [`Demand`] that the daemon has acted on.
+pub struct SleepStatus {
+    /// The number of the newest [`WakeDemand`] that the daemon has acted on.
     #[n(0)]
     pub follows: u64,
     #[n(1)]
-    pub tasks: BTreeMap<TaskNumber, Wakefulness>,
+    pub tasks: BTreeMap<TaskNumber, SleepState>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Wakefulness {
+pub enum SleepState {
     /// Also while it is being stopped for sleep.
     #[n(0)]
     Asleep,
     #[n(1)]
     Waking,
-    /// The fields are those of [`TaskSeen`]. The tables lag behind them, and stand still without a leader.
+    /// The fields are those of [`TaskReport`]. The tables lag behind them, and stand still without a leader.
     #[n(2)]
     Awake {
         #[n(0)]
@@ -77,7 +77,7 @@ pub enum Wakefulness {
     Down,
 }
 
-impl TaskSeen {
+impl TaskReport {
     pub fn is_asleep(&self, spec: &ServiceSpec) -> bool {
         spec.sleep_ms.is_some() && self.state == TaskState::Running && self.pid == 0
     }

@@ -7,19 +7,19 @@ use crate::{
     network::{
         ingress::IngressTable,
         link::LinkTable,
-        table::{Address, Attachment},
+        table::{Ipv4Address, NetworkAttachment},
     },
     projects::secret::{NodeSecrets, SecretValue, TaskSecrets},
-    volumes::local_volumes::Merge,
+    volumes::local_volumes::VolumeMerge,
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 pub use super::{
-    image::ImageNews,
-    task_report::{HeldFiles, TaskSeen, TaskState},
+    image::ImageFetchEvent,
+    task_report::{HeldFiles, TaskReport, TaskState},
 };
-pub use crate::base::{exit::Exit, ids::TaskNumber};
+pub use crate::base::{exit::ProcessExit, ids::TaskNumber};
 
 /// A task in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -36,7 +36,7 @@ pub struct TaskRecord {
     #[n(4)]
     pub wanted: bool,
     #[n(5)]
-    pub seen: TaskSeen,
+    pub seen: TaskReport,
     #[n(6)]
     pub placed_ms: u64,
     /// True once the task has been running. From then on, restarts do not count as a failure of the update that created the task.
@@ -53,13 +53,13 @@ pub struct TaskRecord {
     pub host: Option<u64>,
     /// Set once the task's service is removed.
     #[n(11)]
-    pub removed: Option<Box<Removed>>,
+    pub removed: Option<Box<RemovedTask>>,
     /// Set until the task has run, if volumes were waiting to be merged into its own when it was placed.
     #[n(12)]
     pub merges: Option<bool>,
     /// See `TaskOrder::address` (kind 8). It passes to a successor once the task is unwanted and has ended.
     #[n(13)]
-    pub address: Option<Address>,
+    pub address: Option<Ipv4Address>,
     /// See `TaskOrder::joins` (kind 8).
     #[n(14)]
     pub joins: Option<TaskNumber>,
@@ -79,7 +79,7 @@ pub enum HandOver {
 
 /// What the state still knows about a task of a removed service.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Removed {
+pub struct RemovedTask {
     #[n(0)]
     pub spec: ServiceSpec,
     /// The tasks that were removed with it and depend on it. It keeps running until they have ended.
@@ -100,7 +100,7 @@ impl TaskRecord {
 
     /// Whether the task's program has certainly started. Another exit code may be that of the process that was building its container.
     pub fn has_run(&self) -> bool {
-        self.started || self.seen.pid != 0 || self.seen.exit == Some(Exit::Code(0))
+        self.started || self.seen.pid != 0 || self.seen.exit == Some(ProcessExit::Code(0))
     }
 
     /// Whether processes of the task may still be at work, as far as its node can tell us.
@@ -141,7 +141,7 @@ impl TaskRecord {
 impl TaskRecord {
     /// Whether packets reach its address. That is assumed until it has run.
     pub fn is_routed(&self) -> bool {
-        self.address.is_some() && self.seen.attachment.map_or(!self.has_run(), |attachment| attachment == Attachment::Routed)
+        self.address.is_some() && self.seen.attachment.map_or(!self.has_run(), |attachment| attachment == NetworkAttachment::Routed)
     }
 
     /// Whether it can go on if its spec changes from `runs` to `next`. A task that has not reported yet may be starting with a hosts file.
@@ -169,7 +169,7 @@ pub struct TaskOrder {
     pub spec: ServiceSpec,
     /// If set, the task is wanted but must not run now, because too few nodes are alive.
     #[n(5)]
-    pub hold: Option<Hold>,
+    pub hold: Option<TaskHold>,
     /// The Unix user id of the service. If the spec names no user and the node can switch users, the task runs as this user.
     #[n(6)]
     pub user: Option<u32>,
@@ -208,7 +208,7 @@ pub struct TaskOrder {
     /// The volumes that must be copied into volumes of the task before it starts.
     #[n(23)]
     #[cbor(default)]
-    pub merges: Vec<Merge>,
+    pub merges: Vec<VolumeMerge>,
     /// The numbers of the volumes that already have content. The task must not start if the node lacks one of them.
     #[n(30)]
     #[cbor(default)]
@@ -223,7 +223,7 @@ pub struct TaskOrder {
     pub has_renamed_volume: bool,
     /// The container's address in the cluster's network.
     #[n(33)]
-    pub address: Option<Address>,
+    pub address: Option<Ipv4Address>,
     /// The task on this node whose network the container shares (`NetworkMode::Service`).
     #[n(34)]
     pub joins: Option<TaskNumber>,
@@ -276,7 +276,7 @@ pub struct NextImage {
 /// What happens to a task while fewer than `min_nodes` nodes are alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum Hold {
+pub enum TaskHold {
     /// Its processes are stopped. The task is started again when enough nodes are alive.
     #[n(0)]
     Stop,
@@ -287,7 +287,7 @@ pub enum Hold {
 
 /// Everything that a node must run or stop, according to the leader's state at one log index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Orders {
+pub struct NodeOrders {
     /// Log index up to which the leader had applied the log when it gave these orders.
     #[n(0)]
     pub index: u64,
@@ -315,12 +315,12 @@ pub struct Orders {
     pub lease: Option<u64>,
     /// Never stored. `None`: not from a leader, or from one of an earlier release.
     #[n(13)]
-    pub tables: Option<Tables>,
+    pub tables: Option<TableEditions>,
 }
 
 /// The edition of `links` and `ingress` in a leader's orders. These tables grow with the cluster, so a node gets each edition once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Tables {
+pub struct TableEditions {
     #[n(0)]
     pub edition: u64,
     /// The node has reported this edition.
@@ -346,11 +346,11 @@ pub enum TaskEvent {
         #[n(3)]
         limits: Option<HealthLimits>,
         #[n(4)]
-        attachment: Option<Attachment>,
+        attachment: Option<NetworkAttachment>,
     },
     /// The process ended, and nothing of the task runs any more.
     #[n(1)]
-    Ended(#[n(0)] Exit),
+    Ended(#[n(0)] ProcessExit),
     /// The process could not be started.
     #[n(2)]
     NotStarted {
@@ -362,7 +362,7 @@ pub enum TaskEvent {
     #[n(3)]
     Failed {
         #[n(0)]
-        exit: Exit,
+        exit: ProcessExit,
         #[n(1)]
         why: String,
     },
@@ -392,7 +392,7 @@ pub enum TaskEvent {
         #[n(0)]
         version: u64,
         #[n(1)]
-        image: ImageNews,
+        image: ImageFetchEvent,
     },
     /// A health check's result. Every failure is reported. A pass is reported only if it is the first since the start or the last failure.
     #[n(9)]

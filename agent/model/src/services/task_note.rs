@@ -1,9 +1,9 @@
 //! Why a task does not run or is not healthy, or what has gone wrong while it runs.
 //!
-//! The replicated state has a note for each such task, so a note holds only numbers. Its sentence travels beside it (`TaskSeen::error`),
+//! The replicated state has a note for each such task, so a note holds only numbers. Its sentence travels beside it (`TaskReport::error`),
 //! because earlier releases read only that. The task's node makes the sentence, so all members store the same one, whatever their build.
 
-use crate::base::{codes::coded, exit::Exit};
+use crate::base::{codes::coded, exit::ProcessExit};
 use alloc::{format, string::String};
 use minicbor::{Decode, Encode};
 
@@ -30,11 +30,11 @@ coded! {
 }
 
 impl TaskNote {
-    pub fn of_exit(exit: Exit) -> TaskNote {
+    pub fn of_exit(exit: ProcessExit) -> TaskNote {
         match exit {
-            Exit::Code(exit_code) => TaskNote::Exited { exit_code },
-            Exit::Signal(signal) => TaskNote::Killed { signal },
-            Exit::Unknown => TaskNote::Ended,
+            ProcessExit::Code(exit_code) => TaskNote::Exited { exit_code },
+            ProcessExit::Signal(signal) => TaskNote::Killed { signal },
+            ProcessExit::Unknown => TaskNote::Ended,
         }
     }
 

@@ -2,21 +2,21 @@
 
 use super::task_note::TaskNote;
 use crate::{
-    base::{exit::Exit, ids::TaskNumber},
-    network::table::Attachment,
+    base::{exit::ProcessExit, ids::TaskNumber},
+    network::table::NetworkAttachment,
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// What the task's node last reported about the task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct TaskSeen {
+pub struct TaskReport {
     #[n(0)]
     pub number: TaskNumber,
     #[n(1)]
     pub state: TaskState,
     #[n(2)]
-    pub exit: Option<Exit>,
+    pub exit: Option<ProcessExit>,
     /// Why the task does not run, as a message for the user.
     #[n(3)]
     pub error: String,
@@ -47,7 +47,7 @@ pub struct TaskSeen {
     pub note: Option<TaskNote>,
     /// How the container was connected at its last start (kind 8).
     #[n(13)]
-    pub attachment: Option<Attachment>,
+    pub attachment: Option<NetworkAttachment>,
 }
 
 /// Changes of a file or folder beside cluster.js that the node has not brought into its volume, because they would replace or delete what
@@ -78,16 +78,16 @@ impl HeldFiles {
     }
 }
 
-impl TaskSeen {
+impl TaskReport {
     /// Whether this report uses any of the fields that kind 7 added.
     pub(crate) fn has_new_fields(&self) -> bool {
         self.fetched.is_some() || self.ready_for.is_some() || self.listening.is_some() || self.unhealthy.is_some()
     }
 
     /// The initial value for a task whose node has not reported it yet.
-    pub fn pending(number: TaskNumber) -> TaskSeen {
+    pub fn pending(number: TaskNumber) -> TaskReport {
         let (error, ports) = (String::new(), BTreeMap::new());
-        TaskSeen {
+        TaskReport {
             number,
             state: TaskState::Pending,
             exit: None,

@@ -27,10 +27,10 @@ const BUCKET_TEXT_BYTES_MAX: usize = 128;
 
 /// The options of `cluster.backups()` and `cluster.volume()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Backups {
+pub struct BackupOptions {
     /// How each volume is copied, by the volume's name.
     #[n(0)]
-    pub volumes: BTreeMap<String, Backup>,
+    pub volumes: BTreeMap<String, VolumeBackupOptions>,
     /// Where the copies go; `None`: to another node.
     #[n(1)]
     pub bucket: Option<Bucket>,
@@ -52,7 +52,7 @@ pub struct Backups {
 
 /// How one volume is copied.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Backup {
+pub struct VolumeBackupOptions {
     /// The time between two copies. `None`: the volume is copied only when a user asks.
     #[n(0)]
     pub every_ms: Option<u64>,
@@ -71,16 +71,16 @@ pub struct Backup {
 }
 
 /// The default options, used for volumes that have no options in cluster.js.
-pub static NIGHTLY: Backup =
-    Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
+pub static NIGHTLY: VolumeBackupOptions =
+    VolumeBackupOptions { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
 
 /// The default for a folder of a node. It may be a whole disk, or be copied by other means.
-static ON_REQUEST: Backup =
-    Backup { every_ms: None, before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
+static ON_REQUEST: VolumeBackupOptions =
+    VolumeBackupOptions { every_ms: None, before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
 
-impl Backup {
+impl VolumeBackupOptions {
     /// The options of a volume or a node's folder that cluster.js does not name.
-    pub fn usual(volume: &str) -> &'static Backup {
+    pub fn usual(volume: &str) -> &'static VolumeBackupOptions {
         if volume.starts_with('/') { &ON_REQUEST } else { &NIGHTLY }
     }
 }
@@ -115,19 +115,19 @@ pub struct PlainBackup {
     pub at_ms: u64,
 }
 
-impl Backups {
-    pub fn of(&self, volume: &str) -> &Backup {
-        self.declared(volume).unwrap_or(Backup::usual(volume))
+impl BackupOptions {
+    pub fn of(&self, volume: &str) -> &VolumeBackupOptions {
+        self.declared(volume).unwrap_or(VolumeBackupOptions::usual(volume))
     }
 
     /// A folder is declared without a `/` at its end, but may be mounted with one.
-    pub fn declared(&self, volume: &str) -> Option<&Backup> {
+    pub fn declared(&self, volume: &str) -> Option<&VolumeBackupOptions> {
         self.volumes.get(volume.trim_end_matches('/'))
     }
 
     /// Whether a volume has options that kind 7 would refuse or ignore.
     pub(crate) fn has_volumes_of_kind_8(&self) -> bool {
-        let is_often = |backup: &Backup| backup.every_ms.is_some_and(|every| every < crate::base::limits::COPY_OFTEN_MS);
+        let is_often = |backup: &VolumeBackupOptions| backup.every_ms.is_some_and(|every| every < crate::base::limits::COPY_OFTEN_MS);
         self.volumes.iter().any(|(name, backup)| name.starts_with('/') || is_often(backup))
     }
 
@@ -211,7 +211,7 @@ impl Bucket {
     }
 }
 
-impl fmt::Display for Backup {
+impl fmt::Display for VolumeBackupOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.every_ms {
             None => f.write_str("copies only by `disco volume backup`")?,

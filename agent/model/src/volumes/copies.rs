@@ -1,6 +1,6 @@
 //! Copies of volumes. On a node or in a bucket, the copies of one volume are stored in a folder that is a `restic` repository.
 
-use super::backup_options::{Backup, Bucket};
+use super::backup_options::{Bucket, VolumeBackupOptions};
 pub use super::copy_record::{CopyFacts, CopyRecord, EarlierCopy, restore_command};
 use crate::{
     base::ids::{ClusterId, NodeId},
@@ -19,7 +19,7 @@ pub struct Repository {
     #[n(0)]
     pub volume: u64,
     #[n(1)]
-    pub keeper: Keeper,
+    pub keeper: RepositoryLocation,
     /// The full name that the volume had at its first copy. The password is derived from it, so it is the same for all its repositories.
     /// See [`Repository::volume_name`].
     #[n(10)]
@@ -89,14 +89,14 @@ pub struct Repository {
     pub is_displaced: Option<bool>,
     /// Set while the repository has data that no copy needs any more (kind 9, as is the next field).
     #[n(25)]
-    pub pruning: Option<Pruning>,
+    pub pruning: Option<PruneState>,
     /// For how long leaders have seen that no volume has its name. See `VolumeChange::Waited`.
     #[n(26)]
     pub waited_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Pruning {
+pub struct PruneState {
     /// Counts the requests, so that the answer to one does not settle a later one.
     #[n(0)]
     pub round: u64,
@@ -110,7 +110,7 @@ pub struct Pruning {
 pub struct PruneOrder {
     pub repository: u64,
     pub round: u64,
-    pub keeper: Access,
+    pub keeper: RepositoryAccess,
     pub secret: SecretValue,
     pub retention: Retention,
 }
@@ -138,7 +138,7 @@ pub struct PruneError {
 
 /// Where the files of a repository are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Keeper {
+pub enum RepositoryLocation {
     #[n(0)]
     Node(#[n(0)] NodeId),
     #[n(1)]
@@ -146,7 +146,7 @@ pub enum Keeper {
 }
 
 impl Repository {
-    pub fn new(volume: u64, name: &str, keeper: Keeper, made_ms: u64) -> Repository {
+    pub fn new(volume: u64, name: &str, keeper: RepositoryLocation, made_ms: u64) -> Repository {
         Repository {
             volume,
             keeper,
@@ -193,14 +193,14 @@ impl Repository {
     /// The node that has the repository; `None`: it is in a bucket.
     pub fn node(&self) -> Option<NodeId> {
         match self.keeper {
-            Keeper::Node(node) => Some(node),
-            Keeper::Bucket(_) => None,
+            RepositoryLocation::Node(node) => Some(node),
+            RepositoryLocation::Bucket(_) => None,
         }
     }
 
     /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it is on a node.
     pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
-        let Keeper::Bucket(bucket) = &self.keeper else { return None };
+        let RepositoryLocation::Bucket(bucket) = &self.keeper else { return None };
         let folder = bucket.folder_of(self.origin.unwrap_or(cluster));
         Some(Bucket { path: format!("{}/{}.{number}", folder.path, self.name), ..folder })
     }
@@ -220,7 +220,7 @@ impl Repository {
 
 /// The newest copy of a volume with `on_loss`, unpacked on the node that would take over.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Standby {
+pub struct StandbyCopy {
     /// The number of the volume that it would become.
     #[n(0)]
     pub number: u64,
@@ -244,7 +244,7 @@ pub struct Standby {
 
 /// Volumes on their way to another node. They move together because services use them together.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Move {
+pub struct VolumeMove {
     #[n(0)]
     pub from: NodeId,
     #[n(1)]
@@ -262,7 +262,7 @@ pub struct Move {
     pub failures: u32,
 }
 
-impl Move {
+impl VolumeMove {
     pub fn next_part(&self) -> Option<&MovePart> {
         self.parts.get(self.done as usize)
     }
@@ -286,7 +286,7 @@ pub enum MoveStep {
     Fill,
 }
 
-/// One volume of a [`Move`].
+/// One volume of a [`VolumeMove`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MovePart {
     /// Its full name.
@@ -307,7 +307,7 @@ pub struct MovePart {
 
 /// How the leader reaches the files of a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum RepositoryAccess {
     /// A node and its address.
     Node((NodeId, String)),
     Bucket(BucketAccess),
@@ -350,7 +350,7 @@ pub struct CopySource {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyOrder {
     pub repository: u64,
-    pub keeper: Access,
+    pub keeper: RepositoryAccess,
     /// The repository's password is derived from this.
     pub secret: SecretValue,
     /// The volume's full name.
@@ -380,7 +380,7 @@ pub struct CopyOrder {
     pub is_first: bool,
     /// The volume's size limit in bytes.
     pub size: Option<u64>,
-    pub how: Backup,
+    pub how: VolumeBackupOptions,
     /// The task in which `how.before` runs; `None`: there is no such command, or no task runs.
     pub task: Option<String>,
     /// Bytes per second; `None`: no limit.

@@ -2,7 +2,7 @@
 //!
 //! A disk passes through the steps of [`DiskStep`]. Each step has one call, either to the provider or to the disk's node, and every leader
 //! may repeat that call. A call may also arrive late, so each one names the situation for which it was made: the provider checks the
-//! [`Attachment`], and the node checks the turn.
+//! [`DiskAttachment`], and the node checks the turn.
 
 use crate::base::ids::NodeId;
 use alloc::{string::String, vec::Vec};
@@ -29,7 +29,7 @@ pub struct DiskRecord {
     pub id: Option<String>,
     /// Where the disk is attached, or will be. In the step `Free`: where it was last.
     #[n(3)]
-    pub at: Attachment,
+    pub at: DiskAttachment,
     #[n(4)]
     pub step: DiskStep,
     /// Increases with each step. An answer or an order of an earlier turn has no effect.
@@ -94,7 +94,7 @@ impl DiskStep {
 
 /// A disk's place on a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Attachment {
+pub struct DiskAttachment {
     /// The provider's id of the machine.
     #[n(0)]
     pub machine: String,
@@ -150,7 +150,7 @@ pub enum DiskChange {
     Detached,
     /// The provider reports the disk at another place than the recorded one, for example because a call arrived late.
     #[n(5)]
-    Found(#[n(0)] Attachment),
+    Found(#[n(0)] DiskAttachment),
     /// The plan takes the disk from its node.
     #[n(6)]
     Leave,
@@ -168,9 +168,9 @@ pub enum DiskCall {
     /// Creates the disk, once for each number. `name`: the volume's full name.
     Create { number: u64, name: String, gib: u32, zone: String },
     /// Attaches the disk at this place, if no machine has it.
-    Attach { id: String, at: Attachment },
+    Attach { id: String, at: DiskAttachment },
     /// Detaches the disk from exactly this place, and never by force. Unless `is_closed` is set, the machine must be stopped or terminated.
-    Detach { id: String, at: Attachment, is_closed: bool },
+    Detach { id: String, at: DiskAttachment, is_closed: bool },
     /// Deletes the disk, if no machine has it.
     Delete { number: u64 },
     /// Lists all disks of the cluster.

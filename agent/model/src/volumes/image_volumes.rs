@@ -2,12 +2,12 @@
 //!
 //! An image names the folders that hold its data. Docker keeps them through updates, so users of databases often declare no volume at all.
 
-use super::{backup_options::Backups, local_files};
+use super::{backup_options::BackupOptions, local_files};
 use crate::{
     base::{codec, limits::NAME_BYTES_MAX},
     services::{
-        container::{ContainerSpec, Filling, Mount, MountSource, VolumesFrom, contains},
-        health::Milestone,
+        container::{ContainerSpec, Mount, MountContent, MountSource, VolumesFrom, contains},
+        health::WaitCondition,
         service::ServiceSpec,
     },
 };
@@ -93,7 +93,7 @@ pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<S
             let other = services.get(source.as_str()).and_then(|spec| spec.container.as_ref()).ok_or_else(missing)?;
             let borrow = |mount: &Mount| Mount {
                 read_only: read_only || mount.read_only,
-                filling: mount.filling.filter(|filling| *filling == Filling::Nothing),
+                filling: mount.filling.filter(|filling| *filling == MountContent::Nothing),
                 ..mount.clone()
             };
             borrowed.extend(other.mounts.iter().map(borrow));
@@ -102,7 +102,7 @@ pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<S
         }
         let spec = services.get_mut(name).expect("the name is a key");
         for source in after {
-            spec.after.get_or_insert_default().entry(source).or_insert(Milestone::Started);
+            spec.after.get_or_insert_default().entry(source).or_insert(WaitCondition::Started);
         }
         let keeps = spec.has_one_task() && spec.schedule.is_none() && !roaming.contains(name);
         let Some(container) = &mut spec.container else { continue };
@@ -114,7 +114,7 @@ pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<S
         }
         for path in unkept(container).into_iter().filter(|_| keeps) {
             let source = MountSource::Volume(volume_name(name, &path));
-            container.mounts.push(Mount { source, path, read_only: false, filling: Some(Filling::OfImage) });
+            container.mounts.push(Mount { source, path, read_only: false, filling: Some(MountContent::OfImage) });
         }
     }
     Ok(())
@@ -122,7 +122,7 @@ pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<S
 
 /// The services that leave a lost node, because a volume of theirs has a `disk` or `on_loss`. If the user has given such options to all
 /// volumes of the image too, the service is not among them.
-pub fn roaming<'a>(services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>, backups: &Backups) -> BTreeSet<String> {
+pub fn roaming<'a>(services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>, backups: &BackupOptions) -> BTreeSet<String> {
     let roams = |name: &str| backups.disks.contains_key(name) || backups.of(name).restore_after_ms.is_some();
     let name_of = |mount: &Mount| match &mount.source {
         MountSource::Local(files) => local_files::volume_name(&files.path),
@@ -211,7 +211,8 @@ mod tests {
     #[test]
     fn a_service_whose_volume_has_a_disk_is_not_tied_to_its_node() {
         let (name, mut a) = ("a".to_string(), spec("/db /config", "/db", "", 1));
-        let with = |disks: &str| Backups { disks: texts(disks).into_iter().map(|name| (name, 1)).collect(), ..Backups::default() };
+        let with =
+            |disks: &str| BackupOptions { disks: texts(disks).into_iter().map(|name| (name, 1)).collect(), ..BackupOptions::default() };
         let [none, own, both] = ["", "own", "own a--config"].map(|disks| roaming([(&name, &a)].into_iter(), &with(disks)));
         assert_eq!([none.len(), own.len(), both.len()], [0, 1, 0]);
         add(&mut BTreeMap::from([("a", &mut a)]), &own).expect("it has no `volumes_from`");

@@ -4,12 +4,14 @@
 //! files is stored as one of the project's modules (`LIST`), so it has the same version as the script. This ensures that `disco plan`, a
 //! new leader and a rollback all get exactly the files that belong to that version.
 
-use super::local_volumes::{LocalVolumes, Roots, below};
+use super::local_volumes::{LocalVolumes, VolumeRoots, below};
 use crate::{
     base::{digest::Digest, limits::NAME_BYTES_MAX},
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
-        container::{Agreement, ContainerSpec, FILES_SUFFIX, Image, Mount, MountSource, Packed, Part, contains, image_name},
+        container::{
+            ContainerSpec, FILES_SUFFIX, Image, Mount, MountSource, OverwriteConsent, PackedContent, VolumePart, contains, image_name,
+        },
         image,
         service::ServiceSpec,
     },
@@ -44,20 +46,20 @@ pub struct WantedFiles {
 
 /// What `disco` found at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
-    File(Packed),
+pub enum LocalPathContent {
+    File(PackedContent),
     /// `None`: the folder was not sent.
-    Folder(Option<Packed>),
+    Folder(Option<PackedContent>),
 }
 
 /// What `disco` has packed, by path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileList {
-    pub found: BTreeMap<String, Found>,
+    pub found: BTreeMap<String, LocalPathContent>,
     /// See `LocalFiles::fingerprint`.
     pub fingerprints: BTreeMap<String, Digest>,
-    /// See `Part::overwrite`.
-    pub overwrite: BTreeMap<String, Agreement>,
+    /// See `VolumePart::overwrite`.
+    pub overwrite: BTreeMap<String, OverwriteConsent>,
     /// Where the nodes themselves have a path, because they run on the machine of the project folder. It is not packed then.
     pub on_node: BTreeMap<String, String>,
     /// The folders with keys below those of `on_node`. Containers find them empty.
@@ -75,41 +77,43 @@ impl FileList {
     fn read(&mut self, line: &str) -> Option<()> {
         let mut words = line.splitn(4, ' ');
         let (kind, image, layer, path) = (words.next()?, words.next()?, words.next()?, words.next()?.to_owned());
-        let packed = || Some(Packed { image: image.parse().ok()?, layer: layer.parse().ok()? });
+        let packed = || Some(PackedContent { image: image.parse().ok()?, layer: layer.parse().ok()? });
         match kind {
-            "file" => _ = self.found.insert(path, Found::File(packed()?)),
-            "folder" if image == "-" => _ = self.found.insert(path, Found::Folder(None)),
-            "folder" => _ = self.found.insert(path, Found::Folder(Some(packed()?))),
+            "file" => _ = self.found.insert(path, LocalPathContent::File(packed()?)),
+            "folder" if image == "-" => _ = self.found.insert(path, LocalPathContent::Folder(None)),
+            "folder" => _ = self.found.insert(path, LocalPathContent::Folder(Some(packed()?))),
             "on-node" => _ = path.split_once('\t').map(|(path, there)| self.on_node.insert(path.to_owned(), there.to_owned())),
             "hidden" => _ = self.hidden.insert(path),
             "fingerprint" => _ = self.fingerprints.insert(path, layer.parse().ok()?),
-            "overwrite" => _ = self.overwrite.insert(path, Agreement { id: image.parse().ok()?, newest_volume: layer.parse().ok()? }),
+            "overwrite" => {
+                _ = self.overwrite.insert(path, OverwriteConsent { id: image.parse().ok()?, newest_volume: layer.parse().ok()? })
+            }
             _ => {}
         }
         Some(())
     }
 
     /// The images that hold the packed content, named as they are in the cluster.
-    pub fn images(&self, project: &Project) -> Vec<Image> {
-        let image = |(path, found): (&String, &Found)| match found {
-            Found::File(packed) | Found::Folder(Some(packed)) => {
+    pub fn images(&self, project: &ProjectName) -> Vec<Image> {
+        let image = |(path, found): (&String, &LocalPathContent)| match found {
+            LocalPathContent::File(packed) | LocalPathContent::Folder(Some(packed)) => {
                 Some(Image { name: project.image_name(&image_name(path)), digest: Some(packed.image) })
             }
-            Found::Folder(None) => None,
+            LocalPathContent::Folder(None) => None,
         };
         self.found.iter().filter_map(image).collect()
     }
 
     /// Returns the list as the text of the module `LIST`.
     pub fn text(&self) -> String {
-        let line = |(path, found): (&String, &Found)| match found {
-            Found::File(Packed { image, layer }) => format!("file {image} {layer} {path}\n"),
-            Found::Folder(Some(Packed { image, layer })) => format!("folder {image} {layer} {path}\n"),
-            Found::Folder(None) => format!("folder - - {path}\n"),
+        let line = |(path, found): (&String, &LocalPathContent)| match found {
+            LocalPathContent::File(PackedContent { image, layer }) => format!("file {image} {layer} {path}\n"),
+            LocalPathContent::Folder(Some(PackedContent { image, layer })) => format!("folder {image} {layer} {path}\n"),
+            LocalPathContent::Folder(None) => format!("folder - - {path}\n"),
         };
         let fingerprints = self.fingerprints.iter().map(|(path, digest)| format!("fingerprint - {digest} {path}\n"));
         let overwrite =
-            self.overwrite.iter().map(|(path, Agreement { id, newest_volume })| format!("overwrite {id} {newest_volume} {path}\n"));
+            self.overwrite.iter().map(|(path, OverwriteConsent { id, newest_volume })| format!("overwrite {id} {newest_volume} {path}\n"));
         let on_node = self.on_node.iter().map(|(path, there)| format!("on-node - - {path}\t{there}\n"));
         let hidden = self.hidden.iter().map(|path| format!("hidden - - {path}\n"));
         self.found.iter().map(line).chain(fingerprints).chain(overwrite).chain(on_node).chain(hidden).collect()
@@ -142,25 +146,25 @@ impl FileList {
         let mut services: Vec<_> = services.into_iter().collect();
         services.iter_mut().flat_map(|(_, spec)| &mut spec.container).for_each(|container| self.mount_on_node(container));
         let written = written(services.iter().map(|(_, spec)| &**spec));
-        let roots = existing.map(|existing| Roots::new(services.iter().map(|(_, spec)| &**spec), existing));
+        let roots = existing.map(|existing| VolumeRoots::new(services.iter().map(|(_, spec)| &**spec), existing));
         let mut names: BTreeMap<String, String> = BTreeMap::new();
         for (service, spec) in &mut services {
             let single = spec.has_one_task();
             for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
                 if let MountSource::Local(files) = &mut mount.source {
                     let (packed, is_file) = match self.found.get(&files.path) {
-                        Some(Found::File(packed)) => (Some(*packed), true),
-                        Some(Found::Folder(packed)) => (*packed, false),
+                        Some(LocalPathContent::File(packed)) => (Some(*packed), true),
+                        Some(LocalPathContent::Folder(packed)) => (*packed, false),
                         None => continue,
                     };
                     files.packed = packed;
                     files.volume = (!is_file && written.contains(&files.path)).then(|| volume_name(&files.path));
                     if let Some(roots) = &roots {
                         files.fingerprint = self.fingerprints.get(&files.path).copied();
-                        let stays_a_copy = |part: &Part| is_file && part.root == files.path && roaming.contains(*service);
+                        let stays_a_copy = |part: &VolumePart| is_file && part.root == files.path && roaming.contains(*service);
                         if let Some(part) = roots.part_of(&files.path, is_file).filter(|part| single && !stays_a_copy(part)) {
                             files.volume = Some(volume_name(&part.root));
-                            files.part = Some(Part { overwrite: self.overwrite.get(&files.path).copied(), ..part }.into());
+                            files.part = Some(VolumePart { overwrite: self.overwrite.get(&files.path).copied(), ..part }.into());
                         }
                     }
                 }
@@ -239,17 +243,17 @@ mod tests {
     use crate::services::{container::LocalFiles, service::Replicas};
     use alloc::string::ToString;
 
-    const ONE: Packed = Packed { image: Digest::new([1; 32]), layer: Digest::new([2; 32]) };
+    const ONE: PackedContent = PackedContent { image: Digest::new([1; 32]), layer: Digest::new([2; 32]) };
 
     fn list() -> FileList {
         let found = [
-            ("./a b.conf", Found::File(ONE)),
-            ("./data", Found::Folder(Some(ONE))),
-            ("./empty", Found::Folder(None)),
-            ("./", Found::Folder(Some(ONE))),
+            ("./a b.conf", LocalPathContent::File(ONE)),
+            ("./data", LocalPathContent::Folder(Some(ONE))),
+            ("./empty", LocalPathContent::Folder(None)),
+            ("./", LocalPathContent::Folder(Some(ONE))),
         ];
         let (fingerprints, overwrite) =
-            ([("./data".into(), ONE.layer)].into(), [("./a b.conf".into(), Agreement { id: 1, newest_volume: 2 })].into());
+            ([("./data".into(), ONE.layer)].into(), [("./a b.conf".into(), OverwriteConsent { id: 1, newest_volume: 2 })].into());
         let (on_node, hidden) = ([("./src".into(), "/home/a b/src".into())].into(), ["/home/a b/src/.disco".into()].into());
         FileList { found: found.map(|(path, found)| (path.to_owned(), found)).into(), fingerprints, overwrite, on_node, hidden }
     }
@@ -314,8 +318,8 @@ mod tests {
     #[test]
     fn paths_that_overlap_are_parts_of_one_volume() {
         let mut list = list();
-        list.found.extend([("./data/media".into(), Found::Folder(None)), ("./data/key".into(), Found::File(ONE))]);
-        list.found.insert("./data2".into(), Found::Folder(Some(ONE)));
+        list.found.extend([("./data/media".into(), LocalPathContent::Folder(None)), ("./data/key".into(), LocalPathContent::File(ONE))]);
+        list.found.insert("./data2".into(), LocalPathContent::Folder(Some(ONE)));
         for (mounts, existing, copies, expected) in [
             ("./data ./data/media ./data/key:ro ./data2:ro", None, 1, "data/ data/media data/key -"),
             ("./data:ro ./data/media ./data/key:ro", None, 1, "data/ data/media data/key"),

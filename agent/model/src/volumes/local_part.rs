@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 
 /// Where a file or folder beside cluster.js lies in its volume. The node brings changes of the packed content there before a task starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Part {
+pub struct VolumePart {
     /// The path for which the volume stands, as written in cluster.js.
     #[n(0)]
     pub root: String,
@@ -19,12 +19,12 @@ pub struct Part {
     #[n(3)]
     pub first_layer: Option<Digest>,
     #[n(4)]
-    pub overwrite: Option<Agreement>,
+    pub overwrite: Option<OverwriteConsent>,
 }
 
 /// The user has agreed that a content replaces files that a service has changed. The node uses each agreement once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Agreement {
+pub struct OverwriteConsent {
     #[n(0)]
     pub id: u64,
     /// The number of the newest volume at that time. A volume that is restored later has files that the user has not seen.

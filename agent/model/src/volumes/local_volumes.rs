@@ -4,7 +4,7 @@
 //! which stands for the outermost path.
 
 use crate::services::{
-    container::{MountSource, Part, contains},
+    container::{MountSource, VolumePart, contains},
     service::ServiceSpec,
 };
 use alloc::{borrow::ToOwned, collections::BTreeMap, string::String, vec::Vec};
@@ -14,25 +14,25 @@ use minicbor::{Decode, Encode};
 pub type LocalVolumes = BTreeMap<String, bool>;
 
 /// The paths for which the volumes of one declaration stand.
-pub struct Roots(Vec<String>);
+pub struct VolumeRoots(Vec<String>);
 
-impl Roots {
+impl VolumeRoots {
     /// Services with several tasks take no part: they get copies. A volume that exists stays the root when nothing mounts all of it any
     /// more, because the files of its parts are in it.
-    pub fn new<'a>(services: impl Iterator<Item = &'a ServiceSpec>, existing: &LocalVolumes) -> Roots {
+    pub fn new<'a>(services: impl Iterator<Item = &'a ServiceSpec>, existing: &LocalVolumes) -> VolumeRoots {
         let containers = services.filter(|spec| spec.has_one_task()).filter_map(|spec| spec.container.as_ref());
         let mounts = containers.flat_map(|container| &container.mounts).filter(|mount| matches!(mount.source, MountSource::Local(_)));
         let mounts: Vec<(&str, bool)> = mounts.map(|mount| (mount.source.as_declared(), mount.read_only)).collect();
         let known = || mounts.iter().map(|(path, _)| *path).chain(existing.keys().map(String::as_str));
         let outermost = |path: &str| known().filter(|outer| contains(outer, path)).min_by_key(|outer| outer.len()).map(str::to_owned);
-        Roots(mounts.iter().filter(|(_, read_only)| !read_only).filter_map(|(path, _)| outermost(path)).collect())
+        VolumeRoots(mounts.iter().filter(|(_, read_only)| !read_only).filter_map(|(path, _)| outermost(path)).collect())
     }
 
     /// `None`: the path lies in no volume.
-    pub fn part_of(&self, path: &str, is_file: bool) -> Option<Part> {
+    pub fn part_of(&self, path: &str, is_file: bool) -> Option<VolumePart> {
         let root = self.0.iter().find(|root| contains(root, path))?;
         let below = if is_file && root == path { path.rsplit('/').next()? } else { below(root, path) };
-        Some(Part { root: root.clone(), below: below.to_owned(), is_file, ..Part::default() })
+        Some(VolumePart { root: root.clone(), below: below.to_owned(), is_file, ..VolumePart::default() })
     }
 }
 
@@ -43,7 +43,7 @@ pub fn below<'a>(root: &str, path: &'a str) -> &'a str {
 
 /// A volume whose path has come to lie inside the path of another volume. Its files are copied there before a task uses that volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Merge {
+pub struct VolumeMerge {
     /// The full name of the inner volume.
     #[n(0)]
     pub from: String,

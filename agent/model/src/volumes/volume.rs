@@ -12,7 +12,7 @@ use crate::{
         ids::{NodeId, OperationId},
         limits::{COPY_MS_MAX, IMPORT_MS_MAX, VOLUME_KEPT_MS},
     },
-    topic::Topic,
+    topic::CommandTopic,
 };
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -43,7 +43,7 @@ pub struct VolumeRecord {
     pub dropped: Option<DroppedWrites>,
     /// The last images that have run on it, in the order of their first runs (kind 9).
     #[n(7)]
-    pub writers: Option<Vec<crate::projects::rollback::Writer>>,
+    pub writers: Option<Vec<crate::projects::rollback::VolumeWriter>>,
 }
 
 /// The writes that a volume lacks, because a copy has replaced it.
@@ -70,7 +70,7 @@ impl VolumeRecord {
 /// A volume that is not in use: either it was given up, or it is new and its data is still arriving. The data stays on the node until it is
 /// deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct GivenUpVolume {
+pub struct TrashedVolume {
     /// The full name that the volume had before it was given up, or that it will get when all data has arrived.
     #[n(0)]
     pub name: String,
@@ -102,9 +102,9 @@ pub struct GivenUpVolume {
     pub waited_ms: Option<u64>,
 }
 
-impl GivenUpVolume {
-    pub fn new(name: String, record: VolumeRecord, since_ms: u64) -> GivenUpVolume {
-        GivenUpVolume {
+impl TrashedVolume {
+    pub fn new(name: String, record: VolumeRecord, since_ms: u64) -> TrashedVolume {
+        TrashedVolume {
             name,
             record,
             since_ms,
@@ -155,7 +155,7 @@ pub struct VolumeView {
 
 /// In the status: the copies that a removed volume has left.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeftCopies {
+pub struct OrphanedCopies {
     pub name: String,
     pub copies: Vec<(u64, Repository)>,
     /// When the last of them will be deleted.
@@ -308,7 +308,7 @@ pub enum VolumeChange {
     Zone {
         #[n(0)]
         node: NodeId,
-        /// See `Zone::parse`. An empty string means UTC.
+        /// See `ZoneRules::parse`. An empty string means UTC.
         #[n(1)]
         rule: String,
     },
@@ -422,15 +422,19 @@ impl VolumeChange {
     }
 
     /// Who may ask for this change.
-    pub fn topic(&self) -> Topic {
+    pub fn topic(&self) -> CommandTopic {
         use self::VolumeChange::*;
         match self {
-            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => Topic::Cluster,
-            Rename { .. } | Accept(_) => Topic::Cluster,
+            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => {
+                CommandTopic::Cluster
+            }
+            Rename { .. } | Accept(_) => CommandTopic::Cluster,
             // The leader proposes these changes when a node reports the result of its work.
-            Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => Topic::Leader,
-            Lost { .. } | Disk { .. } | Located { .. } | Damaged { .. } | Standby { .. } | Unpacked { .. } => Topic::Leader,
-            Pruned { .. } | Waited(_) => Topic::Leader,
+            Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => {
+                CommandTopic::Leader
+            }
+            Lost { .. } | Disk { .. } | Located { .. } | Damaged { .. } | Standby { .. } | Unpacked { .. } => CommandTopic::Leader,
+            Pruned { .. } | Waited(_) => CommandTopic::Leader,
         }
     }
 }

@@ -1,15 +1,15 @@
 //! Accepts visitors' connections, up to the end of their handshakes.
 
 use super::{
-    capacity::{Price, Ticket},
+    capacity::{CapacityPermit, ResourceCost},
     connection,
-    protocol::{proxy_header, proxy_header::Opening, responder::Responder},
-    proxy::Front,
+    protocol::{proxy_header, proxy_header::ProxyHeader, responder::Responder},
+    proxy::ConnectionContext,
     reply::Reply,
-    routing::Peer,
-    state::Shared,
+    routing::ClientPeer,
+    state::IngressState,
     wire::{
-        Wire,
+        WireStream,
         events::{Socket, now_ms, pause, within},
     },
 };
@@ -51,12 +51,12 @@ pub(super) fn prepare(listener: TcpListener) -> io::Result<Socket> {
     Socket::new(listener.into())
 }
 
-pub(super) async fn accept(shared: Rc<Shared>, listener: Rc<Socket>, is_secure: bool) {
+pub(super) async fn accept(shared: Rc<IngressState>, listener: Rc<Socket>, is_secure: bool) {
     loop {
         match poll_fn(|cx| listener.poll_accept(cx)).await {
             Ok((socket, Some(from))) => {
                 let from = from.ip().to_canonical();
-                if let Some(ticket) = shared.connect(Price::CONNECTION, from) {
+                if let Some(ticket) = shared.connect(ResourceCost::CONNECTION, from) {
                     shared.connections.set(shared.connections.get() + 1);
                     shared.executor.spawn(serve(shared.clone(), socket, from, ticket, is_secure)).detach();
                 }
@@ -72,7 +72,7 @@ pub(super) async fn accept(shared: Rc<Shared>, listener: Rc<Socket>, is_secure: 
     }
 }
 
-async fn serve(shared: Rc<Shared>, socket: OwnedFd, from: IpAddr, ticket: Ticket, is_secure: bool) {
+async fn serve(shared: Rc<IngressState>, socket: OwnedFd, from: IpAddr, ticket: CapacityPermit, is_secure: bool) {
     if let Some((front, wire)) = greet(&shared, socket, from, ticket, is_secure).await {
         // Each future is boxed. Otherwise every connection would need as much memory as the largest future.
         match speaks_http2(&wire) {
@@ -84,19 +84,25 @@ async fn serve(shared: Rc<Shared>, socket: OwnedFd, from: IpAddr, ticket: Ticket
 }
 
 /// Without TLS, clients of gRPC just begin with HTTP/2 (RFC 9113, 3.3).
-fn speaks_http2(wire: &Wire) -> bool {
+fn speaks_http2(wire: &WireStream) -> bool {
     wire.tls.as_ref().map_or_else(|| wire.input.borrow().starts_with(b"PRI "), |tls| tls.borrow().alpn_protocol() == Some(b"h2"))
 }
 
-async fn greet(shared: &Rc<Shared>, socket: OwnedFd, from: IpAddr, mut ticket: Ticket, is_secure: bool) -> Option<(Rc<Front>, Rc<Wire>)> {
-    let mut wire = Wire::new(socket).ok()?;
-    let mut peer = Peer { address: from, is_proxy: shared.live.now().trusts(from), secure: None };
+async fn greet(
+    shared: &Rc<IngressState>,
+    socket: OwnedFd,
+    from: IpAddr,
+    mut ticket: CapacityPermit,
+    is_secure: bool,
+) -> Option<(Rc<ConnectionContext>, Rc<WireStream>)> {
+    let mut wire = WireStream::new(socket).ok()?;
+    let mut peer = ClientPeer { address: from, is_proxy: shared.live.now().trusts(from), secure: None };
     // Load balancers open connections before they need them.
     if peer.is_proxy
         && let Some(visitor) = within(connection::IDLE_MS, |cx| poll_proxy_header(&wire, cx)).await??
     {
         peer.address = visitor.to_canonical();
-        ticket = shared.connect(Price::CONNECTION, peer.address)?;
+        ticket = shared.connect(ResourceCost::CONNECTION, peer.address)?;
     }
     if wire.input.borrow().is_empty() {
         within(if peer.is_proxy { connection::IDLE_MS } else { HANDSHAKE_MS }, |cx| wire.poll_fill(cx)).await?.ok()?;
@@ -113,22 +119,25 @@ async fn greet(shared: &Rc<Shared>, socket: OwnedFd, from: IpAddr, mut ticket: T
         }
     }
     let address = peer.address.to_string().into();
-    Some((Rc::new(Front { shared: shared.clone(), peer, address, ticket: ticket.into(), must_leave: false.into() }), Rc::new(wire)))
+    Some((
+        Rc::new(ConnectionContext { shared: shared.clone(), peer, address, ticket: ticket.into(), must_leave: false.into() }),
+        Rc::new(wire),
+    ))
 }
 
-async fn refuse_plain(wire: Rc<Wire>) {
+async fn refuse_plain(wire: Rc<WireStream>) {
     Reply::text(StatusCode::BAD_REQUEST, "this is the port for HTTPS: use https://").send(&mut Responder::http1(&wire, None)).await;
     wire.close(true).await;
 }
 
 /// `None`: the connection is of no use. `Some(None)`: the proxy names no visitor.
-fn poll_proxy_header(wire: &Wire, cx: &Context<'_>) -> Poll<Option<Option<IpAddr>>> {
+fn poll_proxy_header(wire: &WireStream, cx: &Context<'_>) -> Poll<Option<Option<IpAddr>>> {
     while ready!(wire.poll_fill(cx)).unwrap_or(false) {
         let mut input = wire.input.borrow_mut();
         match proxy_header::read(&input) {
-            Opening::Partial => {}
-            Opening::Malformed => break,
-            Opening::Whole(bytes, visitor) => {
+            ProxyHeader::Partial => {}
+            ProxyHeader::Malformed => break,
+            ProxyHeader::Whole(bytes, visitor) => {
                 input.skip(bytes);
                 return Poll::Ready(Some(visitor));
             }

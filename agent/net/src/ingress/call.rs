@@ -2,17 +2,17 @@
 
 use super::{
     protocol::{
-        body::{Pump, Sink, Source, Stage},
+        body::{BodyPump, BodySink, BodySource, BodyStage},
         framing::Framing,
-        head::{Answer, Arrival, Flaw, Length, Request},
+        head::{BodyLength, HeadError, HeadScanner, RequestHead, ResponseHead},
         http2,
         responder::Responder,
     },
-    state::Shared,
-    tasks::{Goal, Lease, Line, NoLine, PATIENCE_MS},
+    state::IngressState,
+    tasks::{LeasedConnection, NoConnection, PATIENCE_MS, UpstreamChoice, UpstreamConnection},
     wire::{
-        Wire,
-        events::{Alarm, now_ms, within},
+        WireStream,
+        events::{DeadlineTimer, now_ms, within},
     },
 };
 use disco_model::{base::limits::HOLD_MS, services::task::TaskNumber};
@@ -32,7 +32,7 @@ const TRIES: usize = 3;
 
 /// Why there is no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum UpstreamError {
     /// No task accepts a connection.
     NoTask,
     /// `discod links` carries as many connections as it can.
@@ -42,7 +42,7 @@ pub(super) enum Failure {
     Late,
     /// The task has closed the connection without a byte of an answer. It may or may not have carried out the request.
     Closed,
-    Unreadable(Flaw),
+    Unreadable(HeadError),
     BadRequest,
     /// The visitor has stopped sending the body.
     UploadStuck,
@@ -51,9 +51,9 @@ pub(super) enum Failure {
 }
 
 /// A request whose answer has begun.
-pub(super) struct Call {
-    pub body: Source,
-    lease: Lease,
+pub(super) struct UpstreamCall {
+    pub body: BodySource,
+    lease: LeasedConnection,
     upload: Upload,
     /// Whether the task keeps the connection open.
     stays: bool,
@@ -62,28 +62,28 @@ pub(super) struct Call {
 
 /// An upload has no time limit as long as it moves.
 struct Upload {
-    pump: Pump,
+    pump: BodyPump,
     moved_ms: u64,
     timeout_ms: u64,
 }
 
 enum Awaited {
-    Http1(Rc<Wire>, Arrival),
+    Http1(Rc<WireStream>, HeadScanner),
     Http2(ResponseFuture),
 }
 
-impl Call {
+impl UpstreamCall {
     /// Waits for the head of the answer. Sets `task` as soon as it is known.
     ///
     /// # Errors
     /// There is no answer.
     pub(super) async fn begin(
-        shared: &Shared,
-        goal: &Goal<'_>,
-        request: &Request,
+        shared: &IngressState,
+        goal: &UpstreamChoice<'_>,
+        request: &RequestHead,
         visitor: &mut Responder,
         task: &mut Option<TaskNumber>,
-    ) -> Result<(Answer, Call), Failure> {
+    ) -> Result<(ResponseHead, UpstreamCall), UpstreamError> {
         // A server may close a kept connection just as a request is sent on it.
         let is_repeatable = matches!(request.method, Method::GET | Method::HEAD | Method::OPTIONS) && !request.has_body();
         for _ in 0..TRIES {
@@ -93,53 +93,53 @@ impl Call {
                 visitor.invite().await;
             }
             let (sink, mut awaited) = match send(lease.line(), request, goal.door.is_secure) {
-                Err(Failure::Closed) => continue,
+                Err(UpstreamError::Closed) => continue,
                 sent => sent?,
             };
-            let mut upload = Upload { pump: Pump::new(sink, request.has_body()), moved_ms: now_ms(), timeout_ms: goal.quiet_ms };
+            let mut upload = Upload { pump: BodyPump::new(sink, request.has_body()), moved_ms: now_ms(), timeout_ms: goal.quiet_ms };
             upload.pump.bytes_max = goal.upload_bytes_max.unwrap_or(u64::MAX);
-            let mut alarm = Alarm::default();
+            let mut alarm = DeadlineTimer::default();
             let head = poll_fn(|cx| {
                 // If the task stops reading, it may still have said why.
-                if upload.poll(cx, visitor) == Poll::Ready(Stage::SourceBroke) {
+                if upload.poll(cx, visitor) == Poll::Ready(BodyStage::SourceBroke) {
                     let is_too_large = upload.pump.sent_bytes > upload.pump.bytes_max;
-                    return Poll::Ready(Err(if is_too_large { Failure::UploadTooLarge } else { Failure::BadRequest }));
+                    return Poll::Ready(Err(if is_too_large { UpstreamError::UploadTooLarge } else { UpstreamError::BadRequest }));
                 }
                 if let Poll::Ready(head) = awaited.poll(cx, request.method == Method::HEAD) {
                     return Poll::Ready(head);
                 }
                 if (upload.is_over() || request.version == Version::HTTP_2) && visitor.poll_gone(cx).is_ready() {
-                    return Poll::Ready(Err(Failure::VisitorGone));
+                    return Poll::Ready(Err(UpstreamError::VisitorGone));
                 }
                 ready!(alarm.poll(cx, upload.deadline_ms()));
-                Poll::Ready(Err(if upload.pump.stage == Stage::Reading { Failure::UploadStuck } else { Failure::Late }))
+                Poll::Ready(Err(if upload.pump.stage == BodyStage::Reading { UpstreamError::UploadStuck } else { UpstreamError::Late }))
             });
             match head.await {
                 Ok((answer, body, stays)) => {
                     let status = answer.status;
-                    return Ok((answer, Call { body, lease, upload, stays, status }));
+                    return Ok((answer, UpstreamCall { body, lease, upload, stays, status }));
                 }
-                Err(Failure::Closed) if is_repeatable => {}
+                Err(UpstreamError::Closed) if is_repeatable => {}
                 Err(failure) => return Err(failure),
             }
         }
-        Err(Failure::Closed)
+        Err(UpstreamError::Closed)
     }
 
     /// Passes on the rest of both bodies. After status 101, that goes on until the task closes.
-    pub(super) async fn finish(&mut self, visitor: &mut Responder, download: &mut Pump) {
+    pub(super) async fn finish(&mut self, visitor: &mut Responder, download: &mut BodyPump) {
         let is_tunnel = self.status == StatusCode::SWITCHING_PROTOCOLS;
-        if is_tunnel && let Line::Http1(wire) = self.lease.line() {
-            self.upload.pump = Pump::new(Sink::Http1(wire.clone(), Length::Unsaid), true);
+        if is_tunnel && let UpstreamConnection::Http1(wire) = self.lease.line() {
+            self.upload.pump = BodyPump::new(BodySink::Http1(wire.clone(), BodyLength::Unsaid), true);
         }
         // Some servers accept an upload before they have read it.
-        let awaits_upload = self.status.is_success() && matches!(self.lease.line(), Line::Http1(_));
-        let (mut alarm, mut half_closed) = (Alarm::default(), None::<(u64, u64)>);
+        let awaits_upload = self.status.is_success() && matches!(self.lease.line(), UpstreamConnection::Http1(_));
+        let (mut alarm, mut half_closed) = (DeadlineTimer::default(), None::<(u64, u64)>);
         poll_fn(|cx| match (self.upload.poll(cx, visitor), download.poll(cx, &mut self.body)) {
-            (Poll::Pending, Poll::Ready(Stage::Done)) if awaits_upload => alarm.poll(cx, self.upload.deadline_ms()),
-            (_, Poll::Ready(_)) | (Poll::Ready(Stage::SourceBroke), _) => Poll::Ready(()),
+            (Poll::Pending, Poll::Ready(BodyStage::Done)) if awaits_upload => alarm.poll(cx, self.upload.deadline_ms()),
+            (_, Poll::Ready(_)) | (Poll::Ready(BodyStage::SourceBroke), _) => Poll::Ready(()),
             // The visitor may have closed only its own direction, as `docker exec` does at the end of its input.
-            (Poll::Ready(Stage::Done), _) if is_tunnel => {
+            (Poll::Ready(BodyStage::Done), _) if is_tunnel => {
                 if half_closed.is_none_or(|(sent_bytes, _)| sent_bytes < download.sent_bytes) {
                     self.upload.pump.close_sink(cx);
                     half_closed = Some((download.sent_bytes, now_ms().saturating_add(self.upload.timeout_ms)));
@@ -153,47 +153,54 @@ impl Call {
 
     /// Keeps the connection, if it is in step.
     pub(super) fn end(self) {
-        if self.stays && self.upload.pump.stage == Stage::Done && self.body.has_ended() {
+        if self.stays && self.upload.pump.stage == BodyStage::Done && self.body.has_ended() {
             self.lease.give_back();
         }
     }
 }
 
-async fn connect(shared: &Shared, goal: &Goal<'_>, is_careful: bool, visitor: &mut Responder) -> Result<Lease, Failure> {
+async fn connect(
+    shared: &IngressState,
+    goal: &UpstreamChoice<'_>,
+    is_careful: bool,
+    visitor: &mut Responder,
+) -> Result<LeasedConnection, UpstreamError> {
     let explain = |why| match why {
-        NoLine::WrongProtocol => Failure::Unreadable(Flaw::Malformed),
-        NoLine::Unreachable(error) if error.kind() == ErrorKind::QuotaExceeded => Failure::LinksFull,
-        NoLine::Unreachable(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => Failure::NoFiles,
-        NoLine::Unreachable(error) => {
+        NoConnection::WrongProtocol => UpstreamError::Unreadable(HeadError::Malformed),
+        NoConnection::Unreachable(error) if error.kind() == ErrorKind::QuotaExceeded => UpstreamError::LinksFull,
+        NoConnection::Unreachable(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => {
+            UpstreamError::NoFiles
+        }
+        NoConnection::Unreachable(error) => {
             log::debug!("no task of {} can accept the request: {error}", goal.service);
-            Failure::NoTask
+            UpstreamError::NoTask
         }
     };
     let mut leasing = pin!(shared.tasks.lease(goal, is_careful, &shared.executor));
     // A service that sleeps or is being replaced may need this long to start, however short its time for an answer is.
     let leased = within(goal.timeout_ms.max(HOLD_MS).saturating_add(PATIENCE_MS), |cx| match leasing.as_mut().poll(cx) {
-        Poll::Pending => visitor.poll_gone(cx).map(|()| Err(Failure::VisitorGone)),
+        Poll::Pending => visitor.poll_gone(cx).map(|()| Err(UpstreamError::VisitorGone)),
         leased => leased.map_err(explain),
     });
-    leased.await.unwrap_or(Err(Failure::Late))
+    leased.await.unwrap_or(Err(UpstreamError::Late))
 }
 
-fn send(line: &mut Line, request: &Request, is_secure: bool) -> Result<(Sink, Awaited), Failure> {
+fn send(line: &mut UpstreamConnection, request: &RequestHead, is_secure: bool) -> Result<(BodySink, Awaited), UpstreamError> {
     match line {
-        Line::Http1(wire) => {
+        UpstreamConnection::Http1(wire) => {
             request.write(&mut wire.output.borrow_mut());
-            Ok((Sink::Http1(wire.clone(), request.length), Awaited::Http1(wire.clone(), Arrival::default())))
+            Ok((BodySink::Http1(wire.clone(), request.length), Awaited::Http1(wire.clone(), HeadScanner::default())))
         }
-        Line::Http2(sender, _) => {
-            let head = http2::write_request(request, is_secure).ok_or(Failure::BadRequest)?;
-            let (answer, stream) = sender.send_request(head, !request.has_body()).map_err(|_| Failure::Closed)?;
-            Ok((Sink::Http2(stream), Awaited::Http2(answer)))
+        UpstreamConnection::Http2(sender, _) => {
+            let head = http2::write_request(request, is_secure).ok_or(UpstreamError::BadRequest)?;
+            let (answer, stream) = sender.send_request(head, !request.has_body()).map_err(|_| UpstreamError::Closed)?;
+            Ok((BodySink::Http2(stream), Awaited::Http2(answer)))
         }
     }
 }
 
 impl Upload {
-    fn poll(&mut self, cx: &mut Context<'_>, visitor: &mut Responder) -> Poll<Stage> {
+    fn poll(&mut self, cx: &mut Context<'_>, visitor: &mut Responder) -> Poll<BodyStage> {
         let before = self.pump.sent_bytes;
         let stage = self.pump.poll(cx, &mut visitor.upload);
         if self.pump.sent_bytes > before {
@@ -203,7 +210,7 @@ impl Upload {
     }
 
     fn is_over(&self) -> bool {
-        matches!(self.pump.stage, Stage::Done | Stage::SinkBroke)
+        matches!(self.pump.stage, BodyStage::Done | BodyStage::SinkBroke)
     }
 
     fn deadline_ms(&self) -> u64 {
@@ -213,27 +220,33 @@ impl Upload {
 
 impl Awaited {
     /// Gives the head, the body, and whether the task keeps the connection open.
-    fn poll(&mut self, cx: &mut Context<'_>, is_for_head: bool) -> Poll<Result<(Answer, Source, bool), Failure>> {
+    fn poll(&mut self, cx: &mut Context<'_>, is_for_head: bool) -> Poll<Result<(ResponseHead, BodySource, bool), UpstreamError>> {
         match self {
             Awaited::Http1(wire, arrival) => loop {
                 if !ready!(wire.poll_fill(cx)).unwrap_or(false) {
                     let has_begun = !wire.input.borrow().is_empty();
-                    return Poll::Ready(Err(if has_begun { Failure::Unreadable(Flaw::Malformed) } else { Failure::Closed }));
+                    return Poll::Ready(Err(if has_begun {
+                        UpstreamError::Unreadable(HeadError::Malformed)
+                    } else {
+                        UpstreamError::Closed
+                    }));
                 }
-                if let Some((answer, stays)) = arrival.answer(&mut wire.input.borrow_mut()).map_err(Failure::Unreadable)? {
+                if let Some((answer, stays)) = arrival.answer(&mut wire.input.borrow_mut()).map_err(UpstreamError::Unreadable)? {
                     let framing = match answer.status {
                         StatusCode::SWITCHING_PROTOCOLS => Framing::UntilClosed,
                         _ if answer.may_have_body(is_for_head) => answer.length.framing(Framing::UntilClosed),
                         _ => Framing::Length(0),
                     };
-                    return Poll::Ready(Ok((answer, Source::Http1(wire.clone(), framing), stays)));
+                    return Poll::Ready(Ok((answer, BodySource::Http1(wire.clone(), framing), stays)));
                 }
             },
             Awaited::Http2(answer) => {
-                let explain = |error: h2::Error| if error.is_library() { Failure::Unreadable(Flaw::Malformed) } else { Failure::Closed };
+                let explain = |error: h2::Error| {
+                    if error.is_library() { UpstreamError::Unreadable(HeadError::Malformed) } else { UpstreamError::Closed }
+                };
                 let (head, body) = ready!(answer.poll(cx)).map_err(explain)?.into_parts();
-                let answer = http2::read_answer(&head, body.is_end_stream()).map_err(Failure::Unreadable)?;
-                Poll::Ready(Ok((answer, Source::Http2(body), true)))
+                let answer = http2::read_answer(&head, body.is_end_stream()).map_err(UpstreamError::Unreadable)?;
+                Poll::Ready(Ok((answer, BodySource::Http2(body), true)))
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::share::is_within_share;
 use disco_model::network::ingress::{VisitorLimit, VisitorLoad};
-use proto::Source;
+use proto::SourceNetwork;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -11,52 +11,52 @@ use std::{
 };
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Price {
+pub(super) struct ResourceCost {
     pub bytes: usize,
     pub files: usize,
 }
 
-impl Price {
-    pub(super) const CONNECTION: Price = Price { bytes: 13 << 10, files: 1 };
+impl ResourceCost {
+    pub(super) const CONNECTION: ResourceCost = ResourceCost { bytes: 13 << 10, files: 1 };
     /// With its connection to a task, and the smallest buffer for each direction.
-    pub(super) const REQUEST: Price = Price { bytes: 12 << 10, files: 1 };
+    pub(super) const REQUEST: ResourceCost = ResourceCost { bytes: 12 << 10, files: 1 };
     /// What HTTP/2 adds to a connection.
-    pub(super) const HTTP2: Price = Price::of(20 << 10);
+    pub(super) const HTTP2: ResourceCost = ResourceCost::of(20 << 10);
     /// The window with which HTTP/2 begins, or a head of the largest size.
-    pub(super) const WINDOW: Price = Price::of(64 << 10);
+    pub(super) const WINDOW: ResourceCost = ResourceCost::of(64 << 10);
     /// What TLS or HTTP/2 add to a connection to a task.
-    pub(super) const TASK_PROTOCOL: Price = Price::of(96 << 10);
+    pub(super) const TASK_PROTOCOL: ResourceCost = ResourceCost::of(96 << 10);
 
-    pub(super) const fn of(bytes: usize) -> Price {
-        Price { bytes, files: 0 }
+    pub(super) const fn of(bytes: usize) -> ResourceCost {
+        ResourceCost { bytes, files: 0 }
     }
 
-    pub(super) fn plus(self, other: Price) -> Price {
-        Price { bytes: self.bytes + other.bytes, files: self.files + other.files }
+    pub(super) fn plus(self, other: ResourceCost) -> ResourceCost {
+        ResourceCost { bytes: self.bytes + other.bytes, files: self.files + other.files }
     }
 
-    fn minus(self, other: Price) -> Price {
-        Price { bytes: self.bytes.saturating_sub(other.bytes), files: self.files.saturating_sub(other.files) }
+    fn minus(self, other: ResourceCost) -> ResourceCost {
+        ResourceCost { bytes: self.bytes.saturating_sub(other.bytes), files: self.files.saturating_sub(other.files) }
     }
 
-    fn both(self, other: Price, holds: impl Fn(usize, usize) -> bool) -> bool {
+    fn both(self, other: ResourceCost, holds: impl Fn(usize, usize) -> bool) -> bool {
         holds(self.bytes, other.bytes) && holds(self.files, other.files)
     }
 }
 
 /// What a request can do without.
 #[derive(Clone, Copy)]
-pub(super) enum Comfort {
+pub(super) enum OptionalBuffer {
     Gzip,
     /// For a connection with a large upload over HTTP/2: more than 20 MB/s at 50 ms.
     WideWindow,
 }
 
-impl Comfort {
+impl OptionalBuffer {
     pub(super) const fn bytes(self) -> usize {
         match self {
-            Comfort::Gzip => 384 << 10,
-            Comfort::WideWindow => 3 << 20,
+            OptionalBuffer::Gzip => 384 << 10,
+            OptionalBuffer::WideWindow => 3 << 20,
         }
     }
 }
@@ -67,15 +67,15 @@ const REPORTED_MAX: usize = 8;
 /// For the daemon, and for the sockets over which `discod links` hands out connections.
 const OWN_FILES: usize = 64;
 
-type Account = Rc<Cell<Price>>;
+type Account = Rc<Cell<ResourceCost>>;
 
 #[derive(Default)]
-pub(super) struct Room {
-    max: Price,
+pub(super) struct IngressCapacity {
+    max: ResourceCost,
     all: Account,
     comforts: [Account; 2],
     services: RefCell<BTreeMap<String, Account>>,
-    addresses: RefCell<BTreeMap<Source, Account>>,
+    addresses: RefCell<BTreeMap<SourceNetwork, Account>>,
     /// What buffers hold beyond their own allowance.
     pub excess_bytes: Cell<usize>,
     refused: Cell<[u64; 4]>,
@@ -83,19 +83,22 @@ pub(super) struct Room {
 }
 
 /// Holds a price until it is dropped.
-pub(super) struct Ticket {
-    price: Price,
+pub(super) struct CapacityPermit {
+    price: ResourceCost,
     /// Those of the node, the service and the address.
     accounts: [Option<Account>; 3],
 }
 
-impl Room {
+impl IngressCapacity {
     /// Visitors may take half of the memory. The tasks and the kernel's buffers need the rest.
-    pub(super) fn new(memory_bytes: usize, files: usize) -> Room {
-        Room { max: Price { bytes: memory_bytes / 2, files: files.saturating_sub(OWN_FILES) }, ..Room::default() }
+    pub(super) fn new(memory_bytes: usize, files: usize) -> IngressCapacity {
+        IngressCapacity {
+            max: ResourceCost { bytes: memory_bytes / 2, files: files.saturating_sub(OWN_FILES) },
+            ..IngressCapacity::default()
+        }
     }
 
-    /// Large buffers may take this much besides, and so may each [`Comfort`].
+    /// Large buffers may take this much besides, and so may each [`OptionalBuffer`].
     pub(super) fn extra_bytes(&self) -> usize {
         self.max.bytes / 8
     }
@@ -104,35 +107,35 @@ impl Room {
     ///
     /// # Errors
     /// There is no room.
-    pub(super) fn connect(&self, price: Price, address: Option<IpAddr>) -> Result<Ticket, VisitorLimit> {
+    pub(super) fn connect(&self, price: ResourceCost, address: Option<IpAddr>) -> Result<CapacityPermit, VisitorLimit> {
         let free = self.free(price)?;
-        Ok(Ticket::new(price, [Some(self.all.clone()), None, self.of_address(address, free, 2)?]))
+        Ok(CapacityPermit::new(price, [Some(self.all.clone()), None, self.of_address(address, free, 2)?]))
     }
 
     /// A service gets seven eighths of what the others leave, and an address a quarter.
     ///
     /// # Errors
     /// There is no room.
-    pub(super) fn admit(&self, price: Price, service: &str, address: Option<IpAddr>) -> Result<Ticket, VisitorLimit> {
-        let free = self.free(price.plus(Price { bytes: self.max.bytes / 128, files: self.max.files / 128 }))?;
+    pub(super) fn admit(&self, price: ResourceCost, service: &str, address: Option<IpAddr>) -> Result<CapacityPermit, VisitorLimit> {
+        let free = self.free(price.plus(ResourceCost { bytes: self.max.bytes / 128, files: self.max.files / 128 }))?;
         let mut services = self.services.borrow_mut();
         let own = services.get(service).cloned().unwrap_or_else(|| services.entry(service.to_owned()).or_default().clone());
         if !own.get().both(free, is_within_share) {
             return Err(VisitorLimit::Share(service.to_owned()));
         }
-        Ok(Ticket::new(price, [Some(self.all.clone()), Some(own), self.of_address(address, free, 3)?]))
+        Ok(CapacityPermit::new(price, [Some(self.all.clone()), Some(own), self.of_address(address, free, 3)?]))
     }
 
-    pub(super) fn comfort(&self, comfort: Comfort) -> Option<Ticket> {
-        let (account, price) = (&self.comforts[comfort as usize], Price::of(comfort.bytes()));
-        (account.get().bytes + price.bytes <= self.extra_bytes()).then(|| Ticket::new(price, [Some(account.clone()), None, None]))
+    pub(super) fn comfort(&self, comfort: OptionalBuffer) -> Option<CapacityPermit> {
+        let (account, price) = (&self.comforts[comfort as usize], ResourceCost::of(comfort.bytes()));
+        (account.get().bytes + price.bytes <= self.extra_bytes()).then(|| CapacityPermit::new(price, [Some(account.clone()), None, None]))
     }
 
-    fn taken(&self) -> Price {
-        self.all.get().plus(Price::of(self.excess_bytes.get()))
+    fn taken(&self) -> ResourceCost {
+        self.all.get().plus(ResourceCost::of(self.excess_bytes.get()))
     }
 
-    fn free(&self, needed: Price) -> Result<Price, VisitorLimit> {
+    fn free(&self, needed: ResourceCost) -> Result<ResourceCost, VisitorLimit> {
         match self.max.minus(self.taken()) {
             free if free.bytes < needed.bytes => Err(VisitorLimit::Memory),
             free if free.files < needed.files => Err(VisitorLimit::Files),
@@ -141,9 +144,9 @@ impl Room {
     }
 
     /// An address must leave `times` as much free as it has.
-    fn of_address(&self, address: Option<IpAddr>, free: Price, times: usize) -> Result<Option<Account>, VisitorLimit> {
+    fn of_address(&self, address: Option<IpAddr>, free: ResourceCost, times: usize) -> Result<Option<Account>, VisitorLimit> {
         let Some(address) = address else { return Ok(None) };
-        let own = self.addresses.borrow_mut().entry(Source::of(address)).or_default().clone();
+        let own = self.addresses.borrow_mut().entry(SourceNetwork::of(address)).or_default().clone();
         if own.get().both(free, |own, free| own * times <= free) { Ok(Some(own)) } else { Err(VisitorLimit::Address(address.to_string())) }
     }
 
@@ -186,20 +189,20 @@ impl Room {
     }
 }
 
-impl Ticket {
-    fn new(price: Price, accounts: [Option<Account>; 3]) -> Ticket {
-        let mut ticket = Ticket { price: Price::default(), accounts };
+impl CapacityPermit {
+    fn new(price: ResourceCost, accounts: [Option<Account>; 3]) -> CapacityPermit {
+        let mut ticket = CapacityPermit { price: ResourceCost::default(), accounts };
         ticket.raise(price);
         ticket
     }
 
-    pub(super) fn raise(&mut self, more: Price) {
+    pub(super) fn raise(&mut self, more: ResourceCost) {
         self.price = self.price.plus(more);
         self.accounts.iter().flatten().for_each(|account| account.set(account.get().plus(more)));
     }
 
     /// A connection counts for the service of its first request.
-    pub(super) fn follow(&mut self, request: &Ticket) {
+    pub(super) fn follow(&mut self, request: &CapacityPermit) {
         if let (None, Some(service)) = (&self.accounts[1], &request.accounts[1]) {
             service.set(service.get().plus(self.price));
             self.accounts[1] = Some(service.clone());
@@ -207,7 +210,7 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for CapacityPermit {
     fn drop(&mut self) {
         self.accounts.iter().flatten().for_each(|account| account.set(account.get().minus(self.price)));
     }
@@ -220,33 +223,35 @@ mod tests {
     /// What the kernel leaves of 1 GiB.
     const SMALL_MACHINE: usize = 900 << 20;
 
-    fn websocket(room: &Room, service: &str, address: Option<IpAddr>) -> Result<[Ticket; 2], VisitorLimit> {
-        let mut connection = room.connect(Price::CONNECTION, address)?;
-        let request = room.admit(Price::REQUEST.plus(Price::of(2048)), service, address)?;
+    fn websocket(room: &IngressCapacity, service: &str, address: Option<IpAddr>) -> Result<[CapacityPermit; 2], VisitorLimit> {
+        let mut connection = room.connect(ResourceCost::CONNECTION, address)?;
+        let request = room.admit(ResourceCost::REQUEST.plus(ResourceCost::of(2048)), service, address)?;
         connection.follow(&request);
         Ok([connection, request])
     }
 
     #[test]
     fn a_small_machine_holds_ten_thousand_connections_without_closing_any() {
-        let room = Room::new(SMALL_MACHINE, 1 << 19);
+        let room = IngressCapacity::new(SMALL_MACHINE, 1 << 19);
         let websockets: Result<Vec<_>, _> = (0..10_000).map(|_| websocket(&room, "web", None)).collect();
         assert!(websockets.is_ok() && !room.is_crowded());
         drop(websockets);
-        let browsers: Result<Vec<_>, _> = (0..10_000).map(|_| room.connect(Price::CONNECTION.plus(Price::HTTP2), None)).collect();
+        let browsers: Result<Vec<_>, _> =
+            (0..10_000).map(|_| room.connect(ResourceCost::CONNECTION.plus(ResourceCost::HTTP2), None)).collect();
         assert!(browsers.is_ok() && !room.is_crowded());
     }
 
     #[test]
     fn neither_an_address_nor_a_service_takes_all_room() {
-        for (room, last) in
-            [(Room::new(SMALL_MACHINE, 1 << 19), VisitorLimit::Memory), (Room::new(SMALL_MACHINE, 4096), VisitorLimit::Files)]
-        {
+        for (room, last) in [
+            (IngressCapacity::new(SMALL_MACHINE, 1 << 19), VisitorLimit::Memory),
+            (IngressCapacity::new(SMALL_MACHINE, 4096), VisitorLimit::Files),
+        ] {
             let mut held = Vec::new();
             let mut fill = |service, address: Option<IpAddr>| {
                 held.push(websocket(&room, service, address).expect("there is room for another"));
                 held.extend(std::iter::from_fn(|| websocket(&room, service, address).ok()));
-                assert!(room.connect(Price::CONNECTION, address).is_ok(), "a visitor must get far enough to be told");
+                assert!(room.connect(ResourceCost::CONNECTION, address).is_ok(), "a visitor must get far enough to be told");
                 websocket(&room, service, address).err()
             };
             assert_eq!(fill("web", Some([203, 0, 113, 7].into())), Some(VisitorLimit::Address("203.0.113.7".into())));
@@ -258,7 +263,7 @@ mod tests {
             assert_eq!(room.load(0).reached, [last]);
             drop(held);
             room.tidy(REMEMBERED_MS);
-            assert_eq!((room.taken(), room.load(0).reached, room.services.borrow().len()), (Price::default(), vec![], 0));
+            assert_eq!((room.taken(), room.load(0).reached, room.services.borrow().len()), (ResourceCost::default(), vec![], 0));
         }
     }
 }

@@ -1,19 +1,19 @@
 //! Takes the requests from a visitor's connection, and decides when that ends.
 
 use super::{
-    capacity::{Comfort, Price},
+    capacity::{OptionalBuffer, ResourceCost},
     protocol::{
-        head::{Arrival, Flaw, Request},
+        head::{HeadError, HeadScanner, RequestHead},
         http2,
         http2::{Frames, SMALL_FRAMES_BYTES, UNSENT_BYTES},
         responder::Responder,
     },
-    proxy::Front,
+    proxy::ConnectionContext,
     reply::Reply,
     wire::{
-        Wire,
+        WireStream,
         buffer::Buffer,
-        events::{Alarm, now_ms, within},
+        events::{DeadlineTimer, now_ms, within},
     },
 };
 use disco_model::base::limits::{HEAD_BYTES_MAX, REQUESTS_PER_VISITOR_MAX};
@@ -41,7 +41,7 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// A connection gets the wide window once this much has arrived since its last request with a body.
 const SMALL_UPLOAD_BYTES: usize = 32 << 10;
 
-fn idle_ms(front: &Front, was_answered: bool) -> u64 {
+fn idle_ms(front: &ConnectionContext, was_answered: bool) -> u64 {
     match () {
         () if was_answered && front.shared.room().is_crowded() => IDLE_MS_WHEN_CROWDED,
         () if front.shared.is_retired.get() => IDLE_MS_WHEN_RETIRED,
@@ -50,7 +50,7 @@ fn idle_ms(front: &Front, was_answered: bool) -> u64 {
     }
 }
 
-pub(super) async fn serve_http1(front: &Front, wire: &Rc<Wire>) {
+pub(super) async fn serve_http1(front: &ConnectionContext, wire: &Rc<WireStream>) {
     let mut was_answered = false;
     while let Some(request) = next_request(front, wire, was_answered).await {
         let mut visitor = Responder::http1(wire, request.as_ref().ok());
@@ -65,9 +65,9 @@ pub(super) async fn serve_http1(front: &Front, wire: &Rc<Wire>) {
 }
 
 /// `None`: the visitor has left, or has been silent for too long.
-async fn next_request(front: &Front, wire: &Wire, was_answered: bool) -> Option<Result<Request, Flaw>> {
+async fn next_request(front: &ConnectionContext, wire: &WireStream, was_answered: bool) -> Option<Result<RequestHead, HeadError>> {
     let (idle_since_ms, mut begun_ms, mut large_head) = (now_ms(), None, None);
-    let (mut arrival, mut alarm) = (Arrival::default(), Alarm::default());
+    let (mut arrival, mut alarm) = (HeadScanner::default(), DeadlineTimer::default());
     poll_fn(|cx| {
         loop {
             if let Some(request) = arrival.request(&mut wire.input.borrow_mut()).transpose() {
@@ -80,7 +80,8 @@ async fn next_request(front: &Front, wire: &Wire, was_answered: bool) -> Option<
             }
         }
         let arrived = wire.input.borrow().len();
-        if arrived > SMALL_HEAD_BYTES && large_head.get_or_insert_with(|| front.shared.connect(Price::WINDOW, front.peer.address)).is_none()
+        if arrived > SMALL_HEAD_BYTES
+            && large_head.get_or_insert_with(|| front.shared.connect(ResourceCost::WINDOW, front.peer.address)).is_none()
         {
             return Poll::Ready(None);
         }
@@ -91,10 +92,10 @@ async fn next_request(front: &Front, wire: &Wire, was_answered: bool) -> Option<
     .await
 }
 
-pub(super) async fn serve_http2(front: &Rc<Front>, wire: &Rc<Wire>) {
-    front.ticket.borrow_mut().raise(Price::HTTP2);
+pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStream>) {
+    front.ticket.borrow_mut().raise(ResourceCost::HTTP2);
     let Some(mut connection) = Box::pin(begin_http2(wire)).await else { return };
-    let (mut alarm, mut idle_since_ms, mut was_answered, mut has_said_goodbye) = (Alarm::default(), None, false, false);
+    let (mut alarm, mut idle_since_ms, mut was_answered, mut has_said_goodbye) = (DeadlineTimer::default(), None, false, false);
     let (mut upload_begin, mut wide_window, mut is_blocked, mut unsent_heads) = (None, None, false, Vec::new());
     poll_fn(|cx| {
         loop {
@@ -110,7 +111,7 @@ pub(super) async fn serve_http2(front: &Rc<Front>, wire: &Rc<Wire>) {
                     && let Ok(request) = &request
                     && request.target.len() > UNSENT_BYTES
                 {
-                    let Some(ticket) = front.shared.connect(Price::of(request.target.len()), front.peer.address) else {
+                    let Some(ticket) = front.shared.connect(ResourceCost::of(request.target.len()), front.peer.address) else {
                         return Poll::Ready(());
                     };
                     unsent_heads.push(ticket);
@@ -129,8 +130,8 @@ pub(super) async fn serve_http2(front: &Rc<Front>, wire: &Rc<Wire>) {
                 wide_window = front
                     .shared
                     .room()
-                    .comfort(Comfort::WideWindow)
-                    .inspect(|_| connection.set_target_window_size(Comfort::WideWindow.bytes() as u32));
+                    .comfort(OptionalBuffer::WideWindow)
+                    .inspect(|_| connection.set_target_window_size(OptionalBuffer::WideWindow.bytes() as u32));
             }
             is_blocked = match wire.poll_flush(cx) {
                 Poll::Ready(Err(_)) => return Poll::Ready(()),
@@ -161,7 +162,7 @@ pub(super) async fn serve_http2(front: &Rc<Front>, wire: &Rc<Wire>) {
     wire.close(true).await;
 }
 
-async fn begin_http2(wire: &Rc<Wire>) -> Option<h2::server::Connection<Frames, Buffer>> {
+async fn begin_http2(wire: &Rc<WireStream>) -> Option<h2::server::Connection<Frames, Buffer>> {
     let mut handshake = h2::server::Builder::new()
         .max_concurrent_streams(REQUESTS_PER_VISITOR_MAX)
         // A browser that leaves a page cancels all its requests at once.
@@ -180,7 +181,7 @@ async fn begin_http2(wire: &Rc<Wire>) -> Option<h2::server::Connection<Frames, B
     begun.await?.ok()
 }
 
-async fn answer(front: &Front, request: Result<Request, Flaw>, visitor: &mut Responder) {
+async fn answer(front: &ConnectionContext, request: Result<RequestHead, HeadError>, visitor: &mut Responder) {
     match request {
         Ok(request) => front.answer(request, visitor).await,
         Err(flaw) => Reply::of_flaw(flaw).send(visitor).await,

@@ -2,12 +2,12 @@
 
 use super::{
     accept::{accept, prepare},
-    messages::{Message, Seen},
-    state::Shared,
-    table::Table,
+    messages::{Message, ReceivedSockets},
+    state::IngressState,
+    table::RoutingTable,
     wire::{events, events::Socket},
 };
-use crate::{lifecycle, lifecycle::About};
+use crate::{lifecycle, lifecycle::ProcessInfo};
 use async_channel::Sender;
 use disco_os::{descriptor, frame};
 use futures_lite::{AsyncReadExt, FutureExt};
@@ -23,7 +23,7 @@ use std::{
 const ACCEPT_AGAIN_MS: u64 = 2_000;
 
 pub(super) struct Control {
-    shared: Rc<Shared>,
+    shared: Rc<IngressState>,
     /// The SHA-256 of this process's program.
     program: String,
     /// For HTTP, and for HTTPS.
@@ -38,7 +38,7 @@ struct Listener {
 }
 
 impl Control {
-    pub(super) fn new(shared: Rc<Shared>, program: String) -> Rc<Control> {
+    pub(super) fn new(shared: Rc<IngressState>, program: String) -> Rc<Control> {
         Rc::new(Control { shared, program, listeners: RefCell::default(), followers: RefCell::default() })
     }
 
@@ -80,7 +80,7 @@ impl Control {
                 Message::Load { follow: true } => return self.tell_loads(&stream).await,
                 Message::Table(mut table) => {
                     shared.tasks.held.replace(std::mem::take(&mut table.held));
-                    self.set(Table::new(table));
+                    self.set(RoutingTable::new(table));
                 }
                 Message::Links => {
                     let socket = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
@@ -96,7 +96,8 @@ impl Control {
                     events::review_deadlines();
                 }
                 Message::About => {
-                    let about = About { pid: std::process::id(), program: self.program.clone(), is_ready: !shared.live.now().is_empty() };
+                    let about =
+                        ProcessInfo { pid: std::process::id(), program: self.program.clone(), is_ready: !shared.live.now().is_empty() };
                     return frame::send(&mut &stream, &about).await;
                 }
                 Message::Listeners => {
@@ -105,7 +106,8 @@ impl Control {
                 }
                 Message::Look => {
                     let [http, https] = self.listeners.borrow().each_ref().map(|listener| Some(listener.as_ref()?.address.to_string()));
-                    frame::send(&mut &stream, &Seen { has_links: links.is_there(), http, https, knows_options: Some(true) }).await?;
+                    frame::send(&mut &stream, &ReceivedSockets { has_links: links.is_there(), http, https, knows_options: Some(true) })
+                        .await?;
                 }
             }
             let lost = async {
@@ -117,7 +119,7 @@ impl Control {
         Ok(())
     }
 
-    fn set(&self, table: Table) {
+    fn set(&self, table: RoutingTable) {
         self.shared.requests.keep(|service| table.has_service(service));
         self.shared.tasks.keep(|service| table.has_service(service));
         if table.is_empty() {

@@ -2,24 +2,24 @@
 //! certificates, the listening sockets, and a connection to the process `discod links`.
 
 use super::{
-    messages::{Message, Seen},
+    messages::{Message, ReceivedSockets},
     ports,
-    requests::{Batch, Count, Wanted},
-    watch::Watch,
+    requests::{RequestCount, RequestFilter, RequestPage},
+    watch::IngressWatch,
 };
 use crate::{
     lifecycle,
     lifecycle::{
-        Place,
-        keeper::{Charge, Keeper},
+        ProcessSetup,
+        keeper::{ProcessSupervisor, SupervisedProcess},
     },
     links,
     links::Links,
 };
 use disco_model::{
-    network::ingress::{IngressTable, Route, VisitorLoad, VisitorTrouble},
+    network::ingress::{IngressRoute, IngressTable, VisitorLoad, VisitorProblem},
     projects::secret::SecretValue,
-    services::runner::Resident,
+    services::runner::ResidentProcess,
 };
 use disco_os::{descriptor, frame};
 use minicbor::Decode;
@@ -39,7 +39,7 @@ const PORT_AGAIN: Duration = Duration::from_secs(5);
 
 /// The addresses at which the node serves public names, or the problem that prevents it from serving them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct IngressStatus {
     /// The address and port for HTTP.
     pub http: Option<String>,
     pub https: Option<String>,
@@ -48,12 +48,12 @@ pub struct Facts {
 
 #[derive(Clone)]
 pub struct Ingress {
-    pub(crate) keeper: Arc<Keeper<Supplies>>,
+    pub(crate) keeper: Arc<ProcessSupervisor<IngressResources>>,
 }
 
 impl Ingress {
     pub fn new(links: Links, spawner: &Spawner) -> Ingress {
-        Ingress { keeper: Keeper::spawn(links.keeper.place.clone(), Supplies::default(), spawner) }
+        Ingress { keeper: ProcessSupervisor::spawn(links.keeper.place.clone(), IngressResources::default(), spawner) }
     }
 
     /// Replaces the table.
@@ -69,18 +69,18 @@ impl Ingress {
         self.keeper.ping().await
     }
 
-    pub fn facts(&self) -> Facts {
+    pub fn facts(&self) -> IngressStatus {
         self.keeper.charge.facts().clone()
     }
 
     /// Returns recent visitor requests, which the process keeps in memory. The batch is empty if the process is not running, or is from an
     /// older release.
-    pub async fn requests(&self, wanted: Wanted) -> Batch {
+    pub async fn requests(&self, wanted: RequestFilter) -> RequestPage {
         self.ask(Message::Requests(wanted)).await.unwrap_or_default()
     }
 
     /// How many requests each public service has had on this node.
-    pub async fn counts(&self) -> Vec<Count> {
+    pub async fn counts(&self) -> Vec<RequestCount> {
         self.ask(Message::Counts).await.unwrap_or_default()
     }
 
@@ -90,28 +90,28 @@ impl Ingress {
     }
 
     /// Runs for ever. `report` gets each new list.
-    pub async fn watch_troubles(self, report: impl Fn(Vec<VisitorTrouble>)) {
+    pub async fn watch_troubles(self, report: impl Fn(Vec<VisitorProblem>)) {
         self.keeper.charge.watch.run(&self.keeper.place, report).await;
     }
 
     async fn ask<T: for<'b> Decode<'b, ()>>(&self, question: Message) -> Option<T> {
-        lifecycle::ask(&self.keeper.place.connect(Resident::Ingress).await.ok()?, &question).await.ok()
+        lifecycle::ask(&self.keeper.place.connect(ResidentProcess::Ingress).await.ok()?, &question).await.ok()
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Supplies {
-    facts: Mutex<Facts>,
-    watch: Watch,
+pub(crate) struct IngressResources {
+    facts: Mutex<IngressStatus>,
+    watch: IngressWatch,
 }
 
-impl Supplies {
-    fn facts(&self) -> MutexGuard<'_, Facts> {
+impl IngressResources {
+    fn facts(&self) -> MutexGuard<'_, IngressStatus> {
         self.facts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stores the facts, so that they can be shown to users. Logs each problem once, when it begins.
-    fn learn(&self, facts: Facts) {
+    fn learn(&self, facts: IngressStatus) {
         let mut known = self.facts();
         if let Some(problem) = facts.problem.as_ref().filter(|_| known.problem != facts.problem) {
             log::error!("{problem}");
@@ -120,8 +120,8 @@ impl Supplies {
     }
 }
 
-impl Charge for Supplies {
-    const ROLE: Resident = Resident::Ingress;
+impl SupervisedProcess for IngressResources {
+    const ROLE: ResidentProcess = ResidentProcess::Ingress;
     type Table = IngressTable;
 
     fn is_empty(table: &IngressTable) -> bool {
@@ -136,21 +136,24 @@ impl Charge for Supplies {
         if error.is_none() {
             self.watch.set_serving(false);
         }
-        self.learn(Facts { problem: error.map(|error| format!("cannot run the process for visitors: {error}")), ..Facts::default() });
+        self.learn(IngressStatus {
+            problem: error.map(|error| format!("cannot run the process for visitors: {error}")),
+            ..IngressStatus::default()
+        });
     }
 
     /// Also sends the sockets that the process does not have yet. It closes the connection when it has lost the one to `discod links`, and so
     /// gets a new one.
-    async fn feed(&self, place: &Place, table: &IngressTable, to: &Async<UnixStream>) -> io::Result<Option<Duration>> {
+    async fn feed(&self, place: &ProcessSetup, table: &IngressTable, to: &Async<UnixStream>) -> io::Result<Option<Duration>> {
         let is_whole = give_table(to, table.clone()).await?;
         self.watch.set_serving(!table.routes.is_empty());
         if table.routes.is_empty() {
-            self.learn(Facts::default());
+            self.learn(IngressStatus::default());
             return Ok(None);
         }
-        let seen: Seen = lifecycle::ask(to, &Message::Look).await?;
+        let seen: ReceivedSockets = lifecycle::ask(to, &Message::Look).await?;
         let problem = (!is_whole).then(|| "protected routes are closed until the upgrade has replaced `discod ingress`".into());
-        let (mut again, mut facts) = (None, Facts { http: seen.http, https: seen.https, problem });
+        let (mut again, mut facts) = (None, IngressStatus { http: seen.http, https: seen.https, problem });
         // Open the HTTPS port only if there is a certificate. Without one, every handshake would fail.
         for (secure, is_wanted) in [(false, true), (true, !table.certificates.is_empty())] {
             let known = if secure { &mut facts.https } else { &mut facts.http };
@@ -179,8 +182,9 @@ impl Charge for Supplies {
 /// Returns false if routes were closed, because the process would ignore what protects them. Leaving them out would not do: a route with
 /// a shorter path would get their requests.
 pub(crate) async fn give_table(to: &Async<UnixStream>, mut table: IngressTable) -> io::Result<bool> {
-    let is_protected = |route: &Route| route.options.as_ref().is_some_and(|options| options.protects());
-    let is_whole = !table.routes.iter().any(is_protected) || lifecycle::ask::<Seen>(to, &Message::Look).await?.knows_options == Some(true);
+    let is_protected = |route: &IngressRoute| route.options.as_ref().is_some_and(|options| options.protects());
+    let is_whole =
+        !table.routes.iter().any(is_protected) || lifecycle::ask::<ReceivedSockets>(to, &Message::Look).await?.knows_options == Some(true);
     for route in table.routes.iter_mut().filter(|route| !is_whole && is_protected(route)) {
         (route.logins, route.redirect) = (Some(SecretValue::new(Vec::new())), None);
     }
@@ -208,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_process_that_would_ignore_a_protection_gets_the_route_closed() -> io::Result<()> {
-        let route = |allowed: &str| Route {
+        let route = |allowed: &str| IngressRoute {
             name: PublicName::of_nodes(),
             service: "web".into(),
             port: 80,
@@ -220,11 +224,11 @@ mod tests {
             auth_tasks: None,
             has_default_timeout: false,
         };
-        let table = |logins| IngressTable { routes: vec![route(""), Route { logins, ..route("::1") }], ..IngressTable::default() };
+        let table = |logins| IngressTable { routes: vec![route(""), IngressRoute { logins, ..route("::1") }], ..IngressTable::default() };
         smol::block_on(async {
             for (knows_options, logins) in [(None, Some(SecretValue::new(Vec::new()))), (Some(true), None)] {
                 let (daemon, process) = Async::<UnixStream>::pair()?;
-                frame::send(&mut &process, &Seen { knows_options, ..Seen::default() }).await?;
+                frame::send(&mut &process, &ReceivedSockets { knows_options, ..ReceivedSockets::default() }).await?;
                 assert_eq!(give_table(&daemon, table(None)).await?, logins.is_none());
                 for expected in [Message::Look, Message::Table(table(logins))] {
                     assert_eq!(frame::receive(&mut &process).await?, Some(expected));

@@ -1,6 +1,6 @@
 //! What the headers of a request say about its host and its visitor, and what a task is told about them.
 
-use super::protocol::fields::{Fields, is_alike};
+use super::protocol::fields::{HeaderFields, is_alike};
 use std::net::{IpAddr, SocketAddr};
 
 /// Only this process may set these headers, so any values sent by a visitor are removed.
@@ -17,7 +17,7 @@ pub(super) struct Host {
 
 impl Host {
     /// Returns `None` if the request names no host, several hosts, or an invalid host.
-    pub(super) fn of(fields: &Fields) -> Option<Host> {
+    pub(super) fn of(fields: &HeaderFields) -> Option<Host> {
         let mut named = fields.all("host");
         let text = str::from_utf8(named.next().filter(|text| text.len() <= HOST_BYTES_MAX && named.next().is_none())?).ok()?;
         let (name, port) = text.rsplit_once(':').filter(|_| !text.ends_with(']')).unwrap_or((text, ""));
@@ -42,7 +42,7 @@ impl Host {
 }
 
 /// The visitor's address. Each proxy appends the address that it has seen, so the list is true from its end up to the first stranger.
-pub(super) fn visitor(fields: &Fields, peer: IpAddr, is_trusted: impl Fn(IpAddr) -> bool) -> IpAddr {
+pub(super) fn visitor(fields: &HeaderFields, peer: IpAddr, is_trusted: impl Fn(IpAddr) -> bool) -> IpAddr {
     if !is_trusted(peer) {
         return peer;
     }
@@ -56,7 +56,7 @@ pub(super) fn visitor(fields: &Fields, peer: IpAddr, is_trusted: impl Fn(IpAddr)
 }
 
 /// Replaces the headers that tell the task about the visitor. A trusted proxy may send further ones.
-pub(super) fn for_task(fields: &mut Fields, host: &Host, visitor: &str, is_secure: bool, is_from_proxy: bool) {
+pub(super) fn for_task(fields: &mut HeaderFields, host: &Host, visitor: &str, is_secure: bool, is_from_proxy: bool) {
     fields.leave_connection();
     // HTTP/2 may split the cookies into several headers, but HTTP/1.1 allows only one, so join them (RFC 9113, 8.2.3).
     if fields.all("cookie").nth(1).is_some() {
@@ -76,11 +76,11 @@ pub(super) fn for_task(fields: &mut Fields, host: &Host, visitor: &str, is_secur
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ingress::{protocol::head::Arrival, wire::buffer::Buffer};
+    use crate::ingress::{protocol::head::HeadScanner, wire::buffer::Buffer};
 
-    fn fields(target: &str, lines: &str) -> Fields {
+    fn fields(target: &str, lines: &str) -> HeaderFields {
         let mut text = Buffer::of(format!("GET {target} HTTP/1.1\n{lines}\n\n").as_bytes());
-        Arrival::default().request(&mut text).ok().flatten().expect("the request is valid").fields
+        HeadScanner::default().request(&mut text).ok().flatten().expect("the request is valid").fields
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The connection to the process `discod links`, through which this process reaches the tasks.
 
-use crate::links::{Visit, Visited};
+use crate::links::{UpstreamReply, UpstreamRequest};
 use async_channel::{Receiver, Sender};
 use disco_model::services::task::TaskNumber;
 use disco_os::{descriptor, frame};
@@ -54,7 +54,7 @@ impl Links {
     ///
     /// # Errors
     /// No task accepts a connection, or the process `discod links` is not connected now. `QuotaExceeded`: it has no room.
-    pub(super) async fn connect(&self, visit: &Visit) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
+    pub(super) async fn connect(&self, visit: &UpstreamRequest) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
         let turn = self.asking.lock().await;
         let stream = self.stream.borrow().clone().ok_or(ErrorKind::NotConnected)?;
         let (ours, theirs) = UnixStream::pair()?;
@@ -62,10 +62,10 @@ impl Links {
         drop(turn);
         let ours = Async::new(ours)?;
         match frame::receive(&mut &ours).await?.ok_or(ErrorKind::UnexpectedEof)? {
-            Visited::Refused(why) => Err(io::Error::new(ErrorKind::ConnectionRefused, why)),
-            Visited::Full => Err(ErrorKind::QuotaExceeded.into()),
-            Visited::Relayed { task } => Ok((task, ours.into_inner()?.into())),
-            Visited::Direct { task } => Ok((task, descriptor::receive(&ours).await?)),
+            UpstreamReply::Refused(why) => Err(io::Error::new(ErrorKind::ConnectionRefused, why)),
+            UpstreamReply::Full => Err(ErrorKind::QuotaExceeded.into()),
+            UpstreamReply::Relayed { task } => Ok((task, ours.into_inner()?.into())),
+            UpstreamReply::Direct { task } => Ok((task, descriptor::receive(&ours).await?)),
         }
     }
 }

@@ -7,7 +7,7 @@ use base64::{
 };
 use disco_model::{base::limits::WRONG_LOGINS_KEPT, projects::secret::SecretValue};
 use disco_os::helpers;
-use proto::Source;
+use proto::SourceNetwork;
 use ring::hmac::{self, HMAC_SHA256, Key};
 use std::{
     cell::RefCell,
@@ -26,7 +26,7 @@ const VERIFIED_KEPT: usize = 256;
 pub(crate) const PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum LoginVerdict {
     /// With the value for `COOKIE`.
     Welcome {
         proof: String,
@@ -39,7 +39,7 @@ pub(super) enum Verdict {
 #[derive(Default)]
 pub(super) struct Logins {
     /// For each address, the number of failed attempts and the time of the first failure.
-    wrong: RefCell<BTreeMap<Source, (u32, Instant)>>,
+    wrong: RefCell<BTreeMap<SourceNetwork, (u32, Instant)>>,
     /// The latest proofs whose passwords have matched a hash, each with that line.
     verified: RefCell<VecDeque<(Vec<u8>, Vec<u8>)>>,
     /// Hashes take at most one processor, and the requests that a browser sends together need only one hash.
@@ -56,16 +56,16 @@ impl Logins {
         shown: Option<&[u8]>,
         cookie: Option<&[u8]>,
         known: &SecretValue,
-    ) -> Verdict {
-        let Some(proof) = shown.and_then(|shown| proof(host, shown, cookie)) else { return Verdict::Ask };
-        let source = Source::of(from);
+    ) -> LoginVerdict {
+        let Some(proof) = shown.and_then(|shown| proof(host, shown, cookie)) else { return LoginVerdict::Ask };
+        let source = SourceNetwork::of(from);
         let hashed = || lines(known).filter(|line| !line.contains(&b':'));
         let is_verified = || self.verified.borrow().iter().any(|(one, line)| *one == proof && hashed().any(|own| own == line));
         let login = shown.and_then(login_in).filter(|_| hashed().next().is_some() && !is_verified());
         let _turn = if login.is_some() { Some(self.turn.lock().await) } else { None };
         self.wrong.borrow_mut().retain(|_, (_, since)| since.elapsed() < PERIOD);
         if self.wrong.borrow().get(&source).is_some_and(|(count, _)| *count >= WRONG_MAX) {
-            return Verdict::TooManyTries;
+            return LoginVerdict::TooManyTries;
         }
         if let Some(login) = login.filter(|_| !is_verified())
             && let Some(line) = matching(hashed(), &login).await
@@ -75,7 +75,7 @@ impl Logins {
             verified.push_front((proof.clone(), line.to_vec()));
         }
         if is_known(host, &proof, known) || is_verified() {
-            return Verdict::Welcome { proof: URL_SAFE_NO_PAD.encode(proof) };
+            return LoginVerdict::Welcome { proof: URL_SAFE_NO_PAD.encode(proof) };
         }
         let mut wrong = self.wrong.borrow_mut();
         if wrong.len() >= WRONG_LOGINS_KEPT
@@ -85,7 +85,7 @@ impl Logins {
             wrong.remove(&oldest);
         }
         wrong.entry(source).or_insert((0, Instant::now())).0 += 1;
-        Verdict::Ask
+        LoginVerdict::Ask
     }
 }
 
@@ -133,16 +133,19 @@ mod tests {
             let shown = format!("Basic {}", STANDARD.encode(login));
             block_on(logins.check(from.parse().expect("an address"), "a.org", Some(shown.as_bytes()), None, &known))
         };
-        assert!(matches!(check("10.0.0.1", "anna:one"), Verdict::Welcome { .. }));
-        assert!(matches!(check("10.0.0.1", "ben:t:wo"), Verdict::Welcome { .. }));
-        assert_eq!(block_on(logins.check("10.0.0.1".parse().expect("an address"), "a.org", None, None, &known)), Verdict::Ask);
+        assert!(matches!(check("10.0.0.1", "anna:one"), LoginVerdict::Welcome { .. }));
+        assert!(matches!(check("10.0.0.1", "ben:t:wo"), LoginVerdict::Welcome { .. }));
+        assert_eq!(block_on(logins.check("10.0.0.1".parse().expect("an address"), "a.org", None, None, &known)), LoginVerdict::Ask);
         for wrong in ["", "anna:two", "anna:one\nben:t:wo", "ANNA:one", "anna", "ben:t", "x:y", ":", "a:b", "b:c"] {
-            assert_eq!(check("10.0.0.1", wrong), Verdict::Ask, "{wrong}");
+            assert_eq!(check("10.0.0.1", wrong), LoginVerdict::Ask, "{wrong}");
         }
-        assert_eq!(check("10.0.0.1", "anna:one"), Verdict::TooManyTries);
-        assert!(matches!(check("10.0.0.2", "anna:one"), Verdict::Welcome { .. }), "other addresses should not be blocked");
+        assert_eq!(check("10.0.0.1", "anna:one"), LoginVerdict::TooManyTries);
+        assert!(matches!(check("10.0.0.2", "anna:one"), LoginVerdict::Welcome { .. }), "other addresses should not be blocked");
         let nobody = SecretValue::new(Vec::new());
-        assert_eq!(block_on(logins.check("10.0.0.3".parse().expect("an address"), "a.org", Some(b"Basic "), None, &nobody)), Verdict::Ask);
+        assert_eq!(
+            block_on(logins.check("10.0.0.3".parse().expect("an address"), "a.org", Some(b"Basic "), None, &nobody)),
+            LoginVerdict::Ask
+        );
     }
 
     #[test]
@@ -150,7 +153,10 @@ mod tests {
         let (logins, hash) = (Logins::default(), "$apr1$x7Qw2.aB$gf5AbUhVC0eTQyWRqTkD10");
         let passes = |login: &str, known: &str| {
             let (shown, known) = (format!("Basic {}", STANDARD.encode(login)), SecretValue::new(known.into()));
-            matches!(block_on(logins.check([10, 0, 0, 1].into(), "a.org", Some(shown.as_bytes()), None, &known)), Verdict::Welcome { .. })
+            matches!(
+                block_on(logins.check([10, 0, 0, 1].into(), "a.org", Some(shown.as_bytes()), None, &known)),
+                LoginVerdict::Welcome { .. }
+            )
         };
         let known = format!("ben:plain\nanna {hash}\n");
         assert!(passes("anna:correct horse battery", &known) && passes("ben:plain", &known));
@@ -163,10 +169,10 @@ mod tests {
         let (logins, known) = (Logins::default(), SecretValue::new(b"anna:one".to_vec()));
         let check =
             |host, shown: &[u8], cookie: Option<&[u8]>| block_on(logins.check([10, 0, 0, 1].into(), host, Some(shown), cookie, &known));
-        (0..2 * WRONG_MAX).for_each(|_| assert_eq!(check("a.org", b"Bearer x", None), Verdict::Ask));
-        let Verdict::Welcome { proof } = check("a.org", b"Basic YW5uYTpvbmU=", None) else { panic!("the login is right") };
-        assert!(matches!(check("a.org", b"Bearer x", Some(proof.as_bytes())), Verdict::Welcome { .. }));
-        (0..WRONG_MAX).for_each(|_| assert_eq!(check("b.org", b"Bearer x", Some(proof.as_bytes())), Verdict::Ask));
-        assert_eq!(check("a.org", b"Bearer x", Some(proof.as_bytes())), Verdict::TooManyTries, "a cookie must be no way to guess");
+        (0..2 * WRONG_MAX).for_each(|_| assert_eq!(check("a.org", b"Bearer x", None), LoginVerdict::Ask));
+        let LoginVerdict::Welcome { proof } = check("a.org", b"Basic YW5uYTpvbmU=", None) else { panic!("the login is right") };
+        assert!(matches!(check("a.org", b"Bearer x", Some(proof.as_bytes())), LoginVerdict::Welcome { .. }));
+        (0..WRONG_MAX).for_each(|_| assert_eq!(check("b.org", b"Bearer x", Some(proof.as_bytes())), LoginVerdict::Ask));
+        assert_eq!(check("a.org", b"Bearer x", Some(proof.as_bytes())), LoginVerdict::TooManyTries, "a cookie must be no way to guess");
     }
 }

@@ -1,6 +1,6 @@
 //! The messages from the daemon to the process `discod ingress`, encoded as described in `disco_os::frame`.
 
-use super::requests::Wanted;
+use super::requests::RequestFilter;
 use disco_model::network::ingress::IngressTable;
 use minicbor::{Decode, Encode};
 
@@ -18,13 +18,13 @@ pub enum Message {
         #[n(0)]
         secure: bool,
     },
-    /// Asks which sockets the process already has. The answer is [`Seen`].
+    /// Asks which sockets the process already has. The answer is [`ReceivedSockets`].
     #[n(3)]
     Look,
-    /// Asks for the recent visitor requests. The process answers with a [`super::Batch`] and closes the connection.
+    /// Asks for the recent visitor requests. The process answers with a [`super::RequestPage`] and closes the connection.
     #[n(4)]
-    Requests(#[n(0)] Wanted),
-    /// Asks how many requests there were. The process answers with a list of [`super::Count`] and closes the connection.
+    Requests(#[n(0)] RequestFilter),
+    /// Asks how many requests there were. The process answers with a list of [`super::RequestCount`] and closes the connection.
     #[n(5)]
     Counts,
     /// A successor has the listening sockets. The process closes them, and exits when its last visitor has left.
@@ -36,7 +36,7 @@ pub enum Message {
         #[n(0)]
         follow: bool,
     },
-    /// The answer is [`crate::lifecycle::About`].
+    /// The answer is [`crate::lifecycle::ProcessInfo`].
     #[n(16)]
     About,
     /// Asks for duplicates of the listening sockets.
@@ -46,7 +46,7 @@ pub enum Message {
 
 /// The sockets that the process has received from the daemon. The daemon has to ask, because it may have restarted since it sent them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Seen {
+pub struct ReceivedSockets {
     #[n(0)]
     pub has_links: bool,
     /// The address and port at which visitors arrive.

@@ -36,8 +36,8 @@ mod tls;
 mod watch;
 mod wire;
 
-pub use handle::{Facts, Ingress};
+pub use handle::{Ingress, IngressStatus};
 pub(crate) use handle::{give_links, give_listener, give_table};
-pub use messages::{Message, Seen};
+pub use messages::{Message, ReceivedSockets};
 pub(crate) use ports::listen;
-pub use requests::{Answered, Batch, Count, Wanted};
+pub use requests::{RequestCount, RequestFilter, RequestPage, RequestRecord};

@@ -1,6 +1,6 @@
 //! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the privileges to open them itself.
 
-use crate::{lifecycle::runner, links::Place};
+use crate::{lifecycle::runner, links::ProcessSetup};
 use disco_model::services::runner::LinkRequest;
 use disco_os::port_holder;
 use std::{
@@ -20,7 +20,7 @@ const HTTPS: Ports = (443, 8843..8863);
 ///
 /// # Errors
 /// The port cannot be opened. The error names the port, and the program that is using it.
-pub(super) async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
+pub(super) async fn open(place: &ProcessSetup, secure: bool) -> io::Result<TcpListener> {
     let (usual, others) = if secure { HTTPS } else { HTTP };
     let addresses = addresses(&place.host);
     let failure = match listen(place, &addresses, usual, port_holder::explain).await {
@@ -50,7 +50,7 @@ fn addresses(host: &str) -> Vec<IpAddr> {
 
 /// Opens the port at the first of the addresses that works. `explain` makes the error of one from bind(2) and the port.
 pub(crate) async fn listen(
-    place: &Place,
+    place: &ProcessSetup,
     addresses: &[IpAddr],
     port: u16,
     explain: fn(io::Error, u16) -> io::Error,

@@ -1,8 +1,8 @@
 //! The main loop of the process `discod ingress`, the HTTP proxy for visitors.
 
-use super::{control::Control, state::Shared, wire, wire::events};
+use super::{control::Control, state::IngressState, wire, wire::events};
 use disco_model::services::service::USER_INGRESS;
-use disco_os::{resident::Life, syscall, syscall::Watchdog};
+use disco_os::{resident::ProcessLifeline, syscall, syscall::Watchdog};
 use smol::Async;
 use std::{
     io::{self, ErrorKind},
@@ -40,8 +40,8 @@ pub fn drop_privileges() -> io::Result<()> {
 ///
 /// # Errors
 /// The socket fails.
-pub fn run(Life { listener, permit, program }: Life) -> io::Result<()> {
-    let shared = Rc::new(Shared::new()?);
+pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline) -> io::Result<()> {
+    let shared = Rc::new(IngressState::new()?);
     let control = Control::new(shared.clone(), program);
     shared.executor.spawn(control.clone().accept(Async::new(listener)?)).detach();
     let watchdog = Watchdog::start().ok();
@@ -51,7 +51,7 @@ pub fn run(Life { listener, permit, program }: Life) -> io::Result<()> {
     events::run(shared.executor.run(shared.executor.spawn(until_unneeded(shared.clone(), control, watchdog, move || permit.holds()))))
 }
 
-async fn until_unneeded(shared: Rc<Shared>, control: Rc<Control>, watchdog: Option<Watchdog>, is_ours: impl Fn() -> bool) {
+async fn until_unneeded(shared: Rc<IngressState>, control: Rc<Control>, watchdog: Option<Watchdog>, is_ours: impl Fn() -> bool) {
     let (mut reached, mut peak_bytes, mut was_quiet) = (Vec::new(), 0, false);
     loop {
         watchdog.iter().for_each(Watchdog::feed);

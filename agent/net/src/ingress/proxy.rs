@@ -1,23 +1,23 @@
 //! Handles one request from its head to the end of its answer: route, room, login, task.
 
 use super::{
-    call::{Call, Failure},
-    capacity::{Comfort, Price, Ticket},
+    call::{UpstreamCall, UpstreamError},
+    capacity::{CapacityPermit, OptionalBuffer, ResourceCost},
     headers, logins,
-    logins::Verdict,
+    logins::LoginVerdict,
     protocol::{
-        body::Stage,
-        fields::{Fields, is_alike},
+        body::BodyStage,
+        fields::{HeaderFields, is_alike},
         gzip,
         gzip::Gzip,
-        head::{Answer, Length, Request},
+        head::{BodyLength, RequestHead, ResponseHead},
         responder::Responder,
     },
     reply::Reply,
-    requests::Running,
-    routing::{Peer, Routed},
-    state::Shared,
-    tasks::{Door, Goal},
+    requests::RunningRequest,
+    routing::{ClientPeer, RouteMatch},
+    state::IngressState,
+    tasks::{UpstreamChoice, UpstreamPort},
     wire::events::now_ms,
 };
 use disco_model::{
@@ -34,35 +34,35 @@ use std::{
 };
 
 /// What all requests on one connection share.
-pub(super) struct Front {
-    pub shared: Rc<Shared>,
-    pub peer: Peer,
+pub(super) struct ConnectionContext {
+    pub shared: Rc<IngressState>,
+    pub peer: ClientPeer,
     /// The peer's address, written once for all requests.
     pub address: Box<str>,
-    pub ticket: RefCell<Ticket>,
+    pub ticket: RefCell<CapacityPermit>,
     /// A request found no room, so the connection should not take any either.
     pub must_leave: Cell<bool>,
 }
 
 /// A request that has a route.
-struct Passage<'a> {
-    front: &'a Front,
+struct RoutedRequest<'a> {
+    front: &'a ConnectionContext,
     visitor: &'a mut Responder,
-    routed: Routed,
-    record: Running<'a>,
-    ticket: Option<Ticket>,
+    routed: RouteMatch,
+    record: RunningRequest<'a>,
+    ticket: Option<CapacityPermit>,
     /// What the answer gets besides its own.
-    added: Fields,
+    added: HeaderFields,
     is_abandoned: bool,
 }
 
-impl Front {
-    pub(super) async fn answer(&self, mut request: Request, visitor: &mut Responder) {
-        let found = Routed::find(&self.shared.live.now(), &self.peer, &request);
+impl ConnectionContext {
+    pub(super) async fn answer(&self, mut request: RequestHead, visitor: &mut Responder) {
+        let found = RouteMatch::find(&self.shared.live.now(), &self.peer, &request);
         let mut passage = match found {
             Ok(routed) => {
                 let record = self.shared.requests.begin(routed.route.clone(), routed.visitor, routed.host.name(), &request);
-                Passage { front: self, visitor, routed, record, ticket: None, added: Fields::default(), is_abandoned: false }
+                RoutedRequest { front: self, visitor, routed, record, ticket: None, added: HeaderFields::default(), is_abandoned: false }
             }
             Err(reply) => {
                 visitor.stays &= !self.is_leaving();
@@ -90,8 +90,8 @@ impl Front {
     }
 }
 
-impl Passage<'_> {
-    async fn begin(&mut self, request: &mut Request) -> Result<(Answer, Call), Box<Reply>> {
+impl RoutedRequest<'_> {
+    async fn begin(&mut self, request: &mut RequestHead) -> Result<(ResponseHead, UpstreamCall), Box<Reply>> {
         self.admit(request)?;
         if let Some(known) = self.routed.route.logins.clone() {
             // Boxed, so that requests without a password stay small.
@@ -99,7 +99,7 @@ impl Passage<'_> {
         }
         // After an upgrade this process only copies bytes. So with `h2c`, later requests would reach the service unchecked.
         let may_change = |_: &&[u8]| {
-            request.version == Version::HTTP_11 && request.length != Length::Streamed && !request.fields.lists("upgrade", "h2c")
+            request.version == Version::HTTP_11 && request.length != BodyLength::Streamed && !request.fields.lists("upgrade", "h2c")
         };
         let upgrade = request.fields.get("upgrade").filter(may_change).map(<[u8]>::to_vec);
         let forwarded = (self.routed.visitor != self.front.peer.address).then(|| self.routed.visitor.to_string());
@@ -124,7 +124,7 @@ impl Passage<'_> {
         }
         let (door, host) = (self.routed.door(&request.fields, upgrade.is_some()), self.routed.host.name());
         let (quiet_ms, upload_bytes_max) = (self.routed.quiet_ms(&request.fields, door), self.routed.options().upload_bytes_max);
-        let goal = Goal {
+        let goal = UpstreamChoice {
             service: &route.service,
             door,
             tasks: &route.tasks,
@@ -134,7 +134,7 @@ impl Passage<'_> {
             quiet_ms,
             upload_bytes_max,
         };
-        let begun = Call::begin(&self.front.shared, &goal, request, self.visitor, &mut self.record.task).await;
+        let begun = UpstreamCall::begin(&self.front.shared, &goal, request, self.visitor, &mut self.record.task).await;
         let (answer, call) = begun.map_err(|failure| self.explain(failure, "the service"))?;
         if answer.status == StatusCode::SWITCHING_PROTOCOLS && upgrade.is_none() {
             return Err(Reply::text(StatusCode::BAD_GATEWAY, "the service changed the protocol without being asked"));
@@ -145,16 +145,16 @@ impl Passage<'_> {
         Ok((answer, call))
     }
 
-    fn admit(&mut self, request: &Request) -> Result<(), Box<Reply>> {
+    fn admit(&mut self, request: &RequestHead) -> Result<(), Box<Reply>> {
         let (shared, table) = (&self.front.shared, self.front.shared.live.now());
         // Behind a proxy, visitors use its ports, not those of this node.
         self.routed.check(&table, request, if self.front.peer.is_proxy { 0 } else { shared.secure_port.get() })?;
-        let mut price = Price::REQUEST.plus(Price::of(request.target.len() + request.fields.bytes()));
+        let mut price = ResourceCost::REQUEST.plus(ResourceCost::of(request.target.len() + request.fields.bytes()));
         if request.version == Version::HTTP_2 && request.has_body() {
-            price = price.plus(Price::WINDOW);
+            price = price.plus(ResourceCost::WINDOW);
         }
         if self.routed.options().protocol != TaskProtocol::Http {
-            price = price.plus(Price::TASK_PROTOCOL);
+            price = price.plus(ResourceCost::TASK_PROTOCOL);
         }
         let ticket = shared.room().admit(price, &self.routed.route.service, table.limited(self.routed.visitor)).map_err(|limit| {
             shared.room().note_refusal(&limit, now_ms());
@@ -165,14 +165,14 @@ impl Passage<'_> {
         Ok(())
     }
 
-    async fn check_password(&mut self, fields: &Fields, known: &SecretValue) -> Result<(), Box<Reply>> {
+    async fn check_password(&mut self, fields: &HeaderFields, known: &SecretValue) -> Result<(), Box<Reply>> {
         if known.as_bytes().is_empty() {
             return Err(Reply::text(StatusCode::SERVICE_UNAVAILABLE, "the password of this page is not set yet"));
         }
         let cookie = fields.cookie(logins::COOKIE);
         match self.front.shared.logins.check(self.routed.visitor, self.routed.host.name(), fields.get("authorization"), cookie, known).await
         {
-            Verdict::Welcome { proof } => {
+            LoginVerdict::Welcome { proof } => {
                 if cookie != Some(proof.as_bytes()) {
                     self.added.add("set-cookie", self.routed.cookie(logins::COOKIE, proof));
                     // A shared cache must not hand this cookie to others.
@@ -180,9 +180,9 @@ impl Passage<'_> {
                 }
                 Ok(())
             }
-            Verdict::Ask => Err(Reply::text(StatusCode::UNAUTHORIZED, "this page needs a password")
+            LoginVerdict::Ask => Err(Reply::text(StatusCode::UNAUTHORIZED, "this page needs a password")
                 .with("www-authenticate", "Basic realm=\"password\", charset=\"UTF-8\"")),
-            Verdict::TooManyTries => {
+            LoginVerdict::TooManyTries => {
                 Err(Reply::text(StatusCode::TOO_MANY_REQUESTS, "there were too many wrong passwords: try again in a minute")
                     .with("retry-after", &logins::PERIOD.as_secs().to_string()))
             }
@@ -190,16 +190,16 @@ impl Passage<'_> {
     }
 
     /// Asks the service for logins, with the headers that Traefik and Caddy send. Returns its answer, unless that lets the visitor in.
-    async fn ask(&mut self, auth: &ForwardAuth, request: &mut Request) -> Result<Option<(Answer, Call)>, Box<Reply>> {
+    async fn ask(&mut self, auth: &ForwardAuth, request: &mut RequestHead) -> Result<Option<(ResponseHead, UpstreamCall)>, Box<Reply>> {
         let is_granted = |name: &[u8]| auth.headers.iter().any(|granted| is_alike(name, granted));
-        let mut question = Request { method: Method::GET, target: auth.path.clone(), length: Length::Unsaid, ..request.clone() };
+        let mut question = RequestHead { method: Method::GET, target: auth.path.clone(), length: BodyLength::Unsaid, ..request.clone() };
         // Some of these services also read the names that nginx uses, and prefer them.
         question.fields.retain(|name| !["x-original-url", "x-original-uri", "x-original-method"].iter().any(|it| is_alike(name, it)));
         question.fields.set("x-forwarded-method", request.method.as_str());
         question.fields.set("x-forwarded-uri", &request.target);
-        let (route, door) = (&self.routed.route, Door { port: auth.port, is_secure: false, is_http2: false });
+        let (route, door) = (&self.routed.route, UpstreamPort { port: auth.port, is_secure: false, is_http2: false });
         let tasks = route.auth_tasks.as_deref().unwrap_or_default();
-        let goal = Goal {
+        let goal = UpstreamChoice {
             service: &auth.service,
             door,
             tasks,
@@ -209,7 +209,7 @@ impl Passage<'_> {
             quiet_ms: route.timeout_ms,
             upload_bytes_max: None,
         };
-        let begun = Call::begin(&self.front.shared, &goal, &question, self.visitor, &mut None).await;
+        let begun = UpstreamCall::begin(&self.front.shared, &goal, &question, self.visitor, &mut None).await;
         let (mut answer, mut call) = begun.map_err(|failure| self.explain(failure, "the service for logins"))?;
         if answer.status.is_informational() {
             return Err(Reply::text(StatusCode::BAD_GATEWAY, "the service for logins changed the protocol"));
@@ -227,23 +227,23 @@ impl Passage<'_> {
         Ok(None)
     }
 
-    fn explain(&mut self, failure: Failure, who: &str) -> Box<Reply> {
+    fn explain(&mut self, failure: UpstreamError, who: &str) -> Box<Reply> {
         match failure {
-            Failure::NoFiles => self.front.shared.room().note_refusal(&VisitorLimit::Files, now_ms()),
-            Failure::VisitorGone => (self.is_abandoned, self.visitor.stays) = (true, false),
+            UpstreamError::NoFiles => self.front.shared.room().note_refusal(&VisitorLimit::Files, now_ms()),
+            UpstreamError::VisitorGone => (self.is_abandoned, self.visitor.stays) = (true, false),
             _ => {}
         }
         Reply::of_failure(failure, who, self.routed.options().down_page.as_deref())
     }
 
     /// Adds what each answer of the route gets, and records it.
-    fn complete(&mut self, answer: &mut Answer) {
+    fn complete(&mut self, answer: &mut ResponseHead) {
         self.routed.options().response_headers.iter().for_each(|(name, value)| answer.fields.set(name, value));
         std::mem::take(&mut self.added).iter().for_each(|(name, value)| answer.fields.add(name, value));
         self.record.answer(answer.status.as_u16());
     }
 
-    async fn pass_on(&mut self, mut answer: Answer, mut call: Call, may_compress: bool) {
+    async fn pass_on(&mut self, mut answer: ResponseHead, mut call: UpstreamCall, may_compress: bool) {
         if answer.status != StatusCode::SWITCHING_PROTOCOLS {
             answer.fields.leave_connection();
         }
@@ -253,13 +253,13 @@ impl Passage<'_> {
             answer.fields.add("vary", "Accept-Encoding");
         }
         let comfort =
-            (is_text && may_compress && !call.body.has_ended()).then(|| self.front.shared.room().comfort(Comfort::Gzip)).flatten();
+            (is_text && may_compress && !call.body.has_ended()).then(|| self.front.shared.room().comfort(OptionalBuffer::Gzip)).flatten();
         let gzip = comfort.is_some().then(|| Gzip::begin(&mut answer));
         let Some(mut download) = self.visitor.begin(answer, &call.body) else { return };
         download.gzip = gzip;
         call.finish(self.visitor, &mut download).await;
         self.record.bytes = download.sent_bytes;
-        self.visitor.stays &= download.stage == Stage::Done;
+        self.visitor.stays &= download.stage == BodyStage::Done;
         call.end();
     }
 }

@@ -1,10 +1,10 @@
 //! The answers that this process gives by itself.
 
 use super::{
-    call::Failure,
+    call::UpstreamError,
     protocol::{
-        body::{Source, Stage},
-        head::{Answer, Flaw, Length},
+        body::{BodySource, BodyStage},
+        head::{BodyLength, HeadError, ResponseHead},
         responder::Responder,
     },
     wire::buffer::Buffer,
@@ -17,13 +17,13 @@ use http::StatusCode;
 use std::future::poll_fn;
 
 pub(super) struct Reply {
-    pub head: Answer,
+    pub head: ResponseHead,
     pub body: Buffer,
 }
 
 impl Reply {
     pub(super) fn new(status: StatusCode, kind: &str, body: &str) -> Box<Reply> {
-        let head = Answer { length: Length::Bytes(body.len() as u64), ..Answer::new(status) };
+        let head = ResponseHead { length: BodyLength::Bytes(body.len() as u64), ..ResponseHead::new(status) };
         Box::new(Reply { head, body: Buffer::of(body.as_bytes()) }).with("content-type", &format!("text/{kind}; charset=utf-8"))
     }
 
@@ -36,11 +36,11 @@ impl Reply {
         self
     }
 
-    pub(super) fn of_flaw(flaw: Flaw) -> Box<Reply> {
+    pub(super) fn of_flaw(flaw: HeadError) -> Box<Reply> {
         match flaw {
-            Flaw::TooLarge => Reply::text(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, &too_large("this request")),
-            Flaw::Malformed => Reply::text(StatusCode::BAD_REQUEST, "this request is not valid HTTP"),
-            Flaw::AmbiguousEnd => Reply::text(StatusCode::BAD_REQUEST, "the end of this request is ambiguous"),
+            HeadError::TooLarge => Reply::text(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, &too_large("this request")),
+            HeadError::Malformed => Reply::text(StatusCode::BAD_REQUEST, "this request is not valid HTTP"),
+            HeadError::AmbiguousEnd => Reply::text(StatusCode::BAD_REQUEST, "the end of this request is ambiguous"),
         }
     }
 
@@ -54,24 +54,24 @@ impl Reply {
     }
 
     /// `who` is what failed. `page` is shown instead of the text while that is down.
-    pub(super) fn of_failure(failure: Failure, who: &str, page: Option<&str>) -> Box<Reply> {
+    pub(super) fn of_failure(failure: UpstreamError, who: &str, page: Option<&str>) -> Box<Reply> {
         let down =
             |status, what| page.map_or_else(|| Reply::text(status, &format!("{who} {what}")), |page| Reply::new(status, "html", page));
         match failure {
-            Failure::NoTask => down(StatusCode::SERVICE_UNAVAILABLE, "is not running").with("retry-after", "2"),
-            Failure::Late => down(StatusCode::GATEWAY_TIMEOUT, "does not answer in time"),
-            Failure::Closed => down(StatusCode::BAD_GATEWAY, "has closed the connection"),
-            Failure::LinksFull => Reply::busy("the server has too many connections to other nodes"),
-            Failure::NoFiles => Reply::of_limit(&VisitorLimit::Files),
-            Failure::Unreadable(Flaw::TooLarge) => Reply::text(StatusCode::BAD_GATEWAY, &too_large(&format!("{who}'s answer"))),
-            Failure::Unreadable(_) => {
+            UpstreamError::NoTask => down(StatusCode::SERVICE_UNAVAILABLE, "is not running").with("retry-after", "2"),
+            UpstreamError::Late => down(StatusCode::GATEWAY_TIMEOUT, "does not answer in time"),
+            UpstreamError::Closed => down(StatusCode::BAD_GATEWAY, "has closed the connection"),
+            UpstreamError::LinksFull => Reply::busy("the server has too many connections to other nodes"),
+            UpstreamError::NoFiles => Reply::of_limit(&VisitorLimit::Files),
+            UpstreamError::Unreadable(HeadError::TooLarge) => Reply::text(StatusCode::BAD_GATEWAY, &too_large(&format!("{who}'s answer"))),
+            UpstreamError::Unreadable(_) => {
                 Reply::text(StatusCode::BAD_GATEWAY, &format!("{who} gives no valid answer: does its route have the right `protocol`?"))
             }
-            Failure::BadRequest | Failure::VisitorGone => {
+            UpstreamError::BadRequest | UpstreamError::VisitorGone => {
                 Reply::text(StatusCode::BAD_REQUEST, "this request is malformed, or was broken off")
             }
-            Failure::UploadTooLarge => Reply::too_large(),
-            Failure::UploadStuck => Reply::text(StatusCode::REQUEST_TIMEOUT, "the rest of this request did not arrive in time"),
+            UpstreamError::UploadTooLarge => Reply::too_large(),
+            UpstreamError::UploadStuck => Reply::text(StatusCode::REQUEST_TIMEOUT, "the rest of this request did not arrive in time"),
         }
     }
 
@@ -85,9 +85,9 @@ impl Reply {
 
     pub(super) async fn send(self: Box<Reply>, visitor: &mut Responder) {
         visitor.upload.discard();
-        let mut body = Source::Text(self.body);
+        let mut body = BodySource::Text(self.body);
         if let Some(mut pump) = visitor.begin(self.head, &body) {
-            visitor.stays &= poll_fn(|cx| pump.poll(cx, &mut body)).await == Stage::Done;
+            visitor.stays &= poll_fn(|cx| pump.poll(cx, &mut body)).await == BodyStage::Done;
         }
     }
 }

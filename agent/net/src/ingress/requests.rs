@@ -2,10 +2,10 @@
 //!
 //! The requests are kept only in memory, because this process cannot open files. The memory is allocated only when requests arrive.
 
-use super::{protocol::head::Request, wire::events::now_ms};
+use super::{protocol::head::RequestHead, wire::events::now_ms};
 use disco_model::{
     base::limits::{REQUEST_PATH_CHARS_MAX, REQUESTS_KEPT},
-    network::ingress::Route,
+    network::ingress::IngressRoute,
     projects::deploy::WEBHOOKS,
     services::task::TaskNumber,
 };
@@ -26,7 +26,7 @@ const METHOD_CHARS_MAX: usize = 16;
 
 /// The record of a request that has been answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Answered {
+pub struct RequestRecord {
     /// The request's sequence number. A service's requests on this node are numbered consecutively. After a restart of this process, the
     /// numbering jumps to a higher value.
     #[n(0)]
@@ -58,7 +58,7 @@ pub struct Answered {
 
 /// A filter that selects the requests to return to the daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Wanted {
+pub struct RequestFilter {
     /// The full name of the service.
     #[n(0)]
     pub service: String,
@@ -77,10 +77,10 @@ pub struct Wanted {
 
 /// One page of the wanted requests, oldest first. The daemon asks again to get the next page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Batch {
+pub struct RequestPage {
     #[n(0)]
-    pub requests: Vec<Answered>,
-    /// How many requests with a number above [`Wanted::after`] had already been evicted when the daemon asked.
+    pub requests: Vec<RequestRecord>,
+    /// How many requests with a number above [`RequestFilter::after`] had already been evicted when the daemon asked.
     #[n(1)]
     pub missed: u64,
     /// More wanted requests follow after this batch.
@@ -90,7 +90,7 @@ pub struct Batch {
 
 /// How many requests a service has had on this node since this process began.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Count {
+pub struct RequestCount {
     #[n(0)]
     pub service: String,
     #[n(1)]
@@ -101,10 +101,10 @@ pub struct Count {
 }
 
 #[derive(Default)]
-pub(super) struct Requests(RefCell<Known>);
+pub(super) struct RequestLog(RefCell<RequestsByService>);
 
 #[derive(Default)]
-struct Known {
+struct RequestsByService {
     services: BTreeMap<String, OfService>,
     /// The total number of requests in the `newest` lists of all services.
     kept: usize,
@@ -121,7 +121,7 @@ struct OfService {
     newest: VecDeque<Record>,
 }
 
-/// An [`Answered`] in the form that costs least to make.
+/// An [`RequestRecord`] in the form that costs least to make.
 #[derive(Default)]
 struct Record {
     number: u64,
@@ -136,14 +136,14 @@ struct Record {
 }
 
 impl Record {
-    fn answered(&self) -> Answered {
+    fn answered(&self) -> RequestRecord {
         let (&Record { number, at_ms, status, task, bytes, .. }, (host, asked)) = (self, self.text.split_once(' ').unwrap_or_default());
         let (address, host) = (self.address.map(|address| address.to_string()), Some(host.to_owned()));
-        Answered { number, at_ms, asked: asked.to_owned(), status, took_ms: self.took_ms.into(), task, address, host, bytes }
+        RequestRecord { number, at_ms, asked: asked.to_owned(), status, took_ms: self.took_ms.into(), task, address, host, bytes }
     }
 }
 
-impl Requests {
+impl RequestLog {
     /// Forgets the services that are no longer public.
     pub(super) fn keep(&self, is_public: impl Fn(&str) -> bool) {
         let mut known = self.known();
@@ -151,15 +151,18 @@ impl Requests {
         known.kept = known.services.values().map(|service| service.newest.len()).sum();
     }
 
-    pub(super) fn counts(&self) -> Vec<Count> {
-        let count =
-            |(service, known): (&String, &OfService)| Count { service: service.clone(), requests: known.requests, errors: known.errors };
+    pub(super) fn counts(&self) -> Vec<RequestCount> {
+        let count = |(service, known): (&String, &OfService)| RequestCount {
+            service: service.clone(),
+            requests: known.requests,
+            errors: known.errors,
+        };
         self.known().services.iter().map(count).collect()
     }
 
-    pub(super) fn find(&self, wanted: &Wanted) -> Batch {
+    pub(super) fn find(&self, wanted: &RequestFilter) -> RequestPage {
         let known = self.known();
-        let Some(service) = known.services.get(&wanted.service) else { return Batch::default() };
+        let Some(service) = known.services.get(&wanted.service) else { return RequestPage::default() };
         let is_wanted = |request: &&Record| {
             request.number > wanted.after && request.at_ms >= wanted.since_ms && wanted.task.is_none_or(|task| request.task == Some(task))
         };
@@ -170,10 +173,10 @@ impl Requests {
         // about a single task, because we do not know which task the evicted requests belonged to.
         let oldest = service.newest.front().filter(|_| wanted.after > service.begin && wanted.task.is_none());
         let missed = oldest.map_or(0, |oldest| (oldest.number - 1).saturating_sub(wanted.after));
-        Batch { requests, missed, has_more: count - skipped > BATCH }
+        RequestPage { requests, missed, has_more: count - skipped > BATCH }
     }
 
-    pub(super) fn begin(&self, route: Arc<Route>, address: IpAddr, host: &str, request: &Request) -> Running<'_> {
+    pub(super) fn begin(&self, route: Arc<IngressRoute>, address: IpAddr, host: &str, request: &RequestHead) -> RunningRequest<'_> {
         let (mut text, method, path) = (self.known().spare.pop().unwrap_or_default(), request.method.as_str(), request.path());
         // The rest of the path is a secret, also if no webhook has it.
         let path = if path.starts_with(WEBHOOKS) { WEBHOOKS } else { path };
@@ -182,12 +185,12 @@ impl Requests {
         text.clear();
         text.reserve_exact(parts.iter().map(|part| part.len()).sum());
         text.extend(parts);
-        Running { requests: self, route, begun_ms: now_ms(), text, address, number: None, task: None, bytes: 0 }
+        RunningRequest { requests: self, route, begun_ms: now_ms(), text, address, number: None, task: None, bytes: 0 }
     }
 
     /// Returns the record's number.
     fn note(&self, service: &str, record: Record) -> u64 {
-        let Known { services, kept, spare } = &mut *self.known();
+        let RequestsByService { services, kept, spare } = &mut *self.known();
         let (at_ms, average) = (wall_ms(), *kept / services.len().max(1));
         // `begin` is the current time in microseconds. So it is higher than all earlier numbers, because no service gets more than one
         // request per microsecond.
@@ -212,24 +215,24 @@ impl Requests {
         number
     }
 
-    fn known(&self) -> RefMut<'_, Known> {
+    fn known(&self) -> RefMut<'_, RequestsByService> {
         self.0.borrow_mut()
     }
 }
 
 /// A request in progress. It is recorded when its answer begins, and gets its size when this value is dropped.
-pub(super) struct Running<'a> {
+pub(super) struct RunningRequest<'a> {
     pub task: Option<TaskNumber>,
     pub bytes: u64,
-    requests: &'a Requests,
-    route: Arc<Route>,
+    requests: &'a RequestLog,
+    route: Arc<IngressRoute>,
     begun_ms: u64,
     text: String,
     address: IpAddr,
     number: Option<u64>,
 }
 
-impl Running<'_> {
+impl RunningRequest<'_> {
     pub(super) fn answer(&mut self, status: u16) {
         let (text, took_ms) = (std::mem::take(&mut self.text), (now_ms() - self.begun_ms) as u32);
         let record = Record { text, status, took_ms, task: self.task, address: Some(self.address), ..Record::default() };
@@ -237,7 +240,7 @@ impl Running<'_> {
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for RunningRequest<'_> {
     fn drop(&mut self) {
         let mut known = self.requests.known();
         let record = known.services.get_mut(&self.route.service).and_then(|service| {
@@ -254,23 +257,23 @@ impl Drop for Running<'_> {
 mod tests {
     use super::*;
 
-    fn note(requests: &Requests, service: &str, status: u16, task: u64) {
+    fn note(requests: &RequestLog, service: &str, status: u16, task: u64) {
         requests.note(service, Record { status, task: Some(TaskNumber(task)), ..Record::default() });
     }
 
-    fn begin(requests: &Requests, service: &str) -> u64 {
+    fn begin(requests: &RequestLog, service: &str) -> u64 {
         requests.known().services[service].begin
     }
 
     #[test]
     fn a_busy_service_leaves_the_requests_of_the_others() {
-        let requests = Requests::default();
+        let requests = RequestLog::default();
         note(&requests, "quiet", 503, 1);
         (0..REQUESTS_KEPT * 2).for_each(|_| note(&requests, "busy", 200, 2));
-        let find = |service: &str| requests.find(&Wanted { service: service.into(), ..Wanted::default() });
+        let find = |service: &str| requests.find(&RequestFilter { service: service.into(), ..RequestFilter::default() });
         assert_eq!(find("quiet").requests[0].status, 503);
         assert_eq!(find("busy").requests[0].number, begin(&requests, "busy") + REQUESTS_KEPT as u64 + 2, "the oldest should be evicted");
-        let count = |service: &str, requests: usize, errors| Count { service: service.into(), requests: requests as u64, errors };
+        let count = |service: &str, requests: usize, errors| RequestCount { service: service.into(), requests: requests as u64, errors };
         assert_eq!(requests.counts(), [count("busy", REQUESTS_KEPT * 2, 0), count("quiet", 1, 1)]);
         requests.keep(|service| service == "quiet");
         assert_eq!((requests.counts().len(), requests.known().kept), (1, 1));
@@ -278,17 +281,17 @@ mod tests {
 
     #[test]
     fn a_reader_gets_each_request_once_and_learns_what_it_has_missed() {
-        let requests = Requests::default();
+        let requests = RequestLog::default();
         (0..100).for_each(|number| note(&requests, "web", 200, number % 2));
-        let wanted = Wanted { service: "web".into(), ..Wanted::default() };
+        let wanted = RequestFilter { service: "web".into(), ..RequestFilter::default() };
         let first = requests.find(&wanted);
         assert_eq!((first.requests.len(), first.has_more, first.missed), (BATCH, true, 0));
         let after = first.requests[BATCH - 1].number;
-        let rest = requests.find(&Wanted { after, ..wanted.clone() });
+        let rest = requests.find(&RequestFilter { after, ..wanted.clone() });
         assert_eq!((rest.requests.len(), rest.has_more, rest.requests[0].number), (100 - BATCH, false, after + 1));
-        let newest = requests.find(&Wanted { newest: 3, task: Some(TaskNumber(1)), ..wanted.clone() });
+        let newest = requests.find(&RequestFilter { newest: 3, task: Some(TaskNumber(1)), ..wanted.clone() });
         assert_eq!(newest.requests.iter().map(|request| request.number - begin(&requests, "web")).collect::<Vec<_>>(), [96, 98, 100]);
         (0..REQUESTS_KEPT).for_each(|_| note(&requests, "web", 200, 1));
-        assert_eq!(requests.find(&Wanted { after, ..wanted }).missed, 100 - BATCH as u64);
+        assert_eq!(requests.find(&RequestFilter { after, ..wanted }).missed, 100 - BATCH as u64);
     }
 }

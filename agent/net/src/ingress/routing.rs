@@ -3,23 +3,23 @@
 use super::{
     headers::{self, Host},
     protocol::{
-        fields::Fields,
-        head::{Length, Request},
+        fields::HeaderFields,
+        head::{BodyLength, RequestHead},
     },
     reply::Reply,
-    table::{Called, Table},
-    tasks::Door,
+    table::{HostForm, RoutingTable},
+    tasks::UpstreamPort,
 };
 use disco_model::{
     network::{
-        ingress::Route,
+        ingress::IngressRoute,
         public::is_wildcard,
         route_options::{RouteOptions, TaskProtocol},
     },
     services::task::TaskNumber,
 };
 use http::{Method, StatusCode};
-use proto::Source;
+use proto::SourceNetwork;
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     net::IpAddr,
@@ -33,7 +33,7 @@ const TOKEN_BYTES_MAX: usize = 128;
 const GRPC_QUIET_MS: u64 = 365 * 86_400_000;
 
 /// The other end of a connection.
-pub(super) struct Peer {
+pub(super) struct ClientPeer {
     /// As the PROXY protocol names it, if a trusted proxy uses that.
     pub address: IpAddr,
     /// A trusted proxy has opened the connection.
@@ -43,19 +43,19 @@ pub(super) struct Peer {
 }
 
 /// A request whose route is known.
-pub(super) struct Routed {
-    pub route: Arc<Route>,
+pub(super) struct RouteMatch {
+    pub route: Arc<IngressRoute>,
     pub host: Host,
     pub visitor: IpAddr,
     /// Also if a proxy in front has ended TLS. A redirect to HTTPS would loop for ever then.
     pub is_secure: bool,
-    called: Called,
+    called: HostForm,
 }
 
-impl Routed {
+impl RouteMatch {
     /// # Errors
     /// The request is for no service.
-    pub(super) fn find(table: &Table, peer: &Peer, request: &Request) -> Result<Routed, Box<Reply>> {
+    pub(super) fn find(table: &RoutingTable, peer: &ClientPeer, request: &RequestHead) -> Result<RouteMatch, Box<Reply>> {
         if request.method == Method::CONNECT {
             return Err(Reply::text(StatusCode::BAD_REQUEST, "the method CONNECT is not supported"));
         }
@@ -82,7 +82,7 @@ impl Routed {
         let (route, called) = found.ok_or_else(|| Reply::text(StatusCode::NOT_FOUND, "nothing is public here"))?;
         let says_secure = || request.fields.items("x-forwarded-proto").next().is_some_and(|proto| proto == b"https");
         let is_secure = peer.secure.is_some() || (peer.is_proxy || table.trusted_proxies.is_none()) && says_secure();
-        Ok(Routed { route, host, visitor, is_secure, called })
+        Ok(RouteMatch { route, host, visitor, is_secure, called })
     }
 
     pub(super) fn options(&self) -> &RouteOptions {
@@ -94,7 +94,7 @@ impl Routed {
     ///
     /// # Errors
     /// The request must not reach the service.
-    pub(super) fn check(&self, table: &Table, request: &Request, secure_port: u16) -> Result<(), Box<Reply>> {
+    pub(super) fn check(&self, table: &RoutingTable, request: &RequestHead, secure_port: u16) -> Result<(), Box<Reply>> {
         if self.route.name.path != "/" && leads_up(request.path()) {
             return Err(Reply::text(StatusCode::BAD_REQUEST, "the path must not contain `..`"));
         }
@@ -107,7 +107,7 @@ impl Routed {
         {
             return Err(Reply::text(StatusCode::FORBIDDEN, &format!("this page is not open to the address {}", self.visitor)));
         }
-        if matches!(request.length, Length::Bytes(bytes) if self.options().upload_bytes_max.is_some_and(|max| bytes > max)) {
+        if matches!(request.length, BodyLength::Bytes(bytes) if self.options().upload_bytes_max.is_some_and(|max| bytes > max)) {
             return Err(Reply::too_large());
         }
         self.elsewhere(table, request, secure_port)
@@ -115,7 +115,7 @@ impl Routed {
     }
 
     /// Whether the service may take the path for one that another of its routes protects.
-    fn passes_by(&self, guard: &Route, path: &str) -> bool {
+    fn passes_by(&self, guard: &IngressRoute, path: &str) -> bool {
         let (own, is_same_host) = (&self.route.name, guard.name.host == self.route.name.host);
         if !is_same_host && guard.name.host != self.host.name() {
             return false;
@@ -126,9 +126,9 @@ impl Routed {
     }
 
     /// The URL of a redirect: to the route's other name, or from HTTP to HTTPS.
-    fn elsewhere(&self, table: &Table, request: &Request, secure_port: u16) -> Option<String> {
+    fn elsewhere(&self, table: &RoutingTable, request: &RequestHead, secure_port: u16) -> Option<String> {
         let name = self.route.redirect.as_ref().unwrap_or(&self.route.name);
-        let has_certificate = || table.certificate(&name.host).is_some() && self.called != Called::Local;
+        let has_certificate = || table.certificate(&name.host).is_some() && self.called != HostForm::Local;
         if self.route.redirect.is_none() && (self.is_secure || !has_certificate()) {
             return None;
         }
@@ -136,20 +136,20 @@ impl Routed {
             let port = if matches!(secure_port, 0 | 443) { String::new() } else { format!(":{secure_port}") };
             format!("https://{}{port}", if is_wildcard(&name.host) { self.host.name() } else { &name.host })
         } else {
-            let local = if self.called == Called::Local { ".localhost" } else { "" };
+            let local = if self.called == HostForm::Local { ".localhost" } else { "" };
             format!("{}://{}{local}{}", if self.is_secure { "https" } else { "http" }, name.host, self.host.port())
         };
         Some(start + &self.moved(request, &name.path))
     }
 
     /// The path and the query, with another prefix than the route's.
-    fn moved(&self, request: &Request, prefix: &str) -> String {
+    fn moved(&self, request: &RequestHead, prefix: &str) -> String {
         let moved = [prefix.trim_end_matches('/'), &request.target[self.route.name.path.trim_end_matches('/').len()..]].concat();
         if moved.starts_with('/') { moved } else { format!("/{moved}") }
     }
 
     /// Applies the options that change a request.
-    pub(super) fn rewrite(&self, request: &mut Request) {
+    pub(super) fn rewrite(&self, request: &mut RequestHead) {
         if self.options().strip && self.route.name.path != "/" {
             request.target = self.moved(request, "/");
             request.fields.set("x-forwarded-prefix", &self.route.name.path);
@@ -158,30 +158,30 @@ impl Routed {
     }
 
     /// HTTP/2 has no upgrades. Over TLS, only gRPC needs it.
-    pub(super) fn door(&self, fields: &Fields, is_upgrade: bool) -> Door {
+    pub(super) fn door(&self, fields: &HeaderFields, is_upgrade: bool) -> UpstreamPort {
         let (is_secure, is_http2) = match self.options().protocol {
             TaskProtocol::Http => (false, false),
             TaskProtocol::H2c => (false, true),
             TaskProtocol::Https => (true, is_grpc(fields)),
         };
-        Door { port: self.route.port, is_secure, is_http2: is_http2 && !is_upgrade }
+        UpstreamPort { port: self.route.port, is_secure, is_http2: is_http2 && !is_upgrade }
     }
 
     /// How long the task and an upload may be silent. A gRPC server sends its head with its first message, and calls have own deadlines.
-    pub(super) fn quiet_ms(&self, fields: &Fields, door: Door) -> u64 {
+    pub(super) fn quiet_ms(&self, fields: &HeaderFields, door: UpstreamPort) -> u64 {
         if door.is_http2 && self.route.has_default_timeout && is_grpc(fields) { GRPC_QUIET_MS } else { self.route.timeout_ms }
     }
 
     /// The task that the cookie of a sticky route names.
-    pub(super) fn remembered_task(&self, fields: &Fields) -> Option<TaskNumber> {
+    pub(super) fn remembered_task(&self, fields: &HeaderFields) -> Option<TaskNumber> {
         Some(TaskNumber(str::from_utf8(fields.cookie(self.options().sticky.as_ref()?)?).ok()?.parse().ok()?))
     }
 
     /// Many programs keep no cookies, and a browser's first requests have none yet. So the address chooses then: the same task on each
     /// node, and the same as long as it runs, unless a new task takes over its part of the addresses (rendezvous hashing).
-    pub(super) fn sticky_task(&self, fields: &Fields) -> Option<TaskNumber> {
+    pub(super) fn sticky_task(&self, fields: &HeaderFields) -> Option<TaskNumber> {
         self.options().sticky.as_ref()?;
-        let rank = |task: &TaskNumber| BuildHasherDefault::<DefaultHasher>::default().hash_one((Source::of(self.visitor), task.0));
+        let rank = |task: &TaskNumber| BuildHasherDefault::<DefaultHasher>::default().hash_one((SourceNetwork::of(self.visitor), task.0));
         let tasks = &self.route.tasks;
         self.remembered_task(fields).filter(|task| tasks.contains(task)).or_else(|| tasks.iter().copied().max_by_key(rank))
     }
@@ -192,7 +192,7 @@ impl Routed {
     }
 }
 
-fn is_grpc(fields: &Fields) -> bool {
+fn is_grpc(fields: &HeaderFields) -> bool {
     fields.get("content-type").is_some_and(|kind| kind.starts_with(b"application/grpc") && !kind.starts_with(b"application/grpc-web"))
 }
 
@@ -230,7 +230,7 @@ mod tests {
         let quiet_ms = |kind: &str, has_default_timeout| {
             let options = Some(RouteOptions { protocol: TaskProtocol::H2c, ..RouteOptions::default() }.into());
             let (name, service, tasks) = (PublicName::of_nodes(), "api".into(), Vec::new());
-            let route = Route {
+            let route = IngressRoute {
                 name,
                 service,
                 port: 80,
@@ -242,11 +242,11 @@ mod tests {
                 auth_tasks: None,
                 has_default_timeout,
             };
-            let mut fields = Fields::default();
+            let mut fields = HeaderFields::default();
             fields.add("host", "a.org");
             fields.add("content-type", kind);
             let host = Host::of(&fields).expect("it has one");
-            let routed = Routed { route: route.into(), host, visitor: [0; 4].into(), is_secure: false, called: Called::Name };
+            let routed = RouteMatch { route: route.into(), host, visitor: [0; 4].into(), is_secure: false, called: HostForm::Name };
             routed.quiet_ms(&fields, routed.door(&fields, false))
         };
         let all = [quiet_ms("application/grpc+proto", true), quiet_ms("application/grpc", false), quiet_ms("text/plain", true)];

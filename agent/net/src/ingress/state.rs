@@ -1,11 +1,11 @@
 //! What all connections of the process `discod ingress` share.
 
 use super::{
-    capacity::{Price, Room, Ticket},
+    capacity::{CapacityPermit, IngressCapacity, ResourceCost},
     logins::Logins,
-    requests::Requests,
-    table::Live,
-    tasks::Tasks,
+    requests::RequestLog,
+    table::LiveTable,
+    tasks::UpstreamPool,
     tls,
     wire::{
         buffer,
@@ -24,31 +24,31 @@ use std::{
     task::{Poll, Waker},
 };
 
-pub(super) struct Shared {
-    pub live: Arc<Live>,
+pub(super) struct IngressState {
+    pub live: Arc<LiveTable>,
     pub tls: Arc<ServerConfig>,
-    pub tasks: Tasks,
+    pub tasks: UpstreamPool,
     pub logins: Logins,
-    pub requests: Requests,
+    pub requests: RequestLog,
     pub executor: LocalExecutor<'static>,
     pub connections: Cell<u64>,
     /// The port for HTTPS. 0: none is open yet.
     pub secure_port: Cell<u16>,
     /// A successor has taken over.
     pub is_retired: Cell<bool>,
-    room: Room,
+    room: IngressCapacity,
     /// Ends the wait of `until_visitor`.
     watcher: Cell<Option<Waker>>,
 }
 
-impl Shared {
+impl IngressState {
     /// # Errors
     /// The system's random number generator has failed.
-    pub(super) fn new() -> io::Result<Shared> {
-        let (live, room) = (Arc::<Live>::default(), Room::new(share::memory_bytes() as usize, share::files() as usize));
+    pub(super) fn new() -> io::Result<IngressState> {
+        let (live, room) = (Arc::<LiveTable>::default(), IngressCapacity::new(share::memory_bytes() as usize, share::files() as usize));
         buffer::allow(room.extra_bytes());
         let (tasks, logins, requests, executor, connections, secure_port, is_retired, watcher) = Default::default();
-        Ok(Shared {
+        Ok(IngressState {
             tls: tls::for_visitors(live.clone())?,
             live,
             tasks,
@@ -63,13 +63,13 @@ impl Shared {
         })
     }
 
-    pub(super) fn room(&self) -> &Room {
+    pub(super) fn room(&self) -> &IngressCapacity {
         self.room.excess_bytes.set(buffer::excess_bytes());
         &self.room
     }
 
     /// Takes room for a connection from this address, or notes that there is none.
-    pub(super) fn connect(&self, price: Price, from: IpAddr) -> Option<Ticket> {
+    pub(super) fn connect(&self, price: ResourceCost, from: IpAddr) -> Option<CapacityPermit> {
         self.watcher.take().into_iter().for_each(Waker::wake);
         self.room().connect(price, self.live.now().limited(from)).inspect_err(|limit| self.room.note_refusal(limit, now_ms())).ok()
     }

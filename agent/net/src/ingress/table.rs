@@ -4,7 +4,7 @@
 use disco_model::{
     base::address_range::AddressRange,
     network::{
-        ingress::{IngressTable, Route, ServedCertificate, TEST_TOKEN},
+        ingress::{IngressRoute, IngressTable, ServedCertificate, TEST_TOKEN},
         public::PublicName,
     },
     projects::deploy::is_webhook_path,
@@ -28,9 +28,9 @@ use std::{
 const LOCAL: &str = ".localhost";
 
 #[derive(Default)]
-pub(super) struct Table {
+pub(super) struct RoutingTable {
     /// The routes of each host. The route with the longest path comes first.
-    routes: BTreeMap<String, Vec<Arc<Route>>>,
+    routes: BTreeMap<String, Vec<Arc<IngressRoute>>>,
     /// The host whose routes apply when a request names an IP address instead of a host name.
     of_addresses: Option<String>,
     certificates: BTreeMap<String, Arc<CertifiedKey>>,
@@ -39,12 +39,12 @@ pub(super) struct Table {
     pub network: Option<AddressRange>,
     ordered: Option<Vec<String>>,
     /// For each service, its routes that protect only a part of a host.
-    guards: BTreeMap<String, Vec<Arc<Route>>>,
+    guards: BTreeMap<String, Vec<Arc<IngressRoute>>>,
 }
 
 /// How a request refers to the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Called {
+pub(super) enum HostForm {
     /// By its public name.
     Name,
     /// By an address of the node.
@@ -53,10 +53,16 @@ pub(super) enum Called {
     Local,
 }
 
-impl Table {
-    pub(super) fn new(told: IngressTable) -> Table {
+impl RoutingTable {
+    pub(super) fn new(told: IngressTable) -> RoutingTable {
         let (network, ordered) = (told.network, told.ordered);
-        let mut table = Table { thumbprint: told.thumbprint, trusted_proxies: told.trusted_proxies, network, ordered, ..Table::default() };
+        let mut table = RoutingTable {
+            thumbprint: told.thumbprint,
+            trusted_proxies: told.trusted_proxies,
+            network,
+            ordered,
+            ..RoutingTable::default()
+        };
         let sites = || told.routes.iter().filter(|route| !route.name.is_webhook());
         let services: BTreeSet<&str> = sites().map(|route| route.service.as_str()).collect();
         let first = sites().find(|route| route.redirect.is_none());
@@ -101,7 +107,7 @@ impl Table {
     /// Whether the cluster answers this ACME challenge itself. A mail server, for example, orders a certificate of its own.
     pub(super) fn answers_challenge(&self, host: &str, path: &str, token: &str) -> bool {
         let is_ordered = self.ordered.as_ref().is_none_or(|hosts| hosts.iter().any(|ordered| ordered == host));
-        let has_service = || self.find(host, path, false).is_some_and(|(_, called)| called == Called::Name);
+        let has_service = || self.find(host, path, false).is_some_and(|(_, called)| called == HostForm::Name);
         !self.thumbprint.is_empty() && (is_ordered || token.starts_with(TEST_TOKEN) || !has_service())
     }
 
@@ -110,23 +116,23 @@ impl Table {
         Some(address).filter(|address| !address.is_loopback() && !self.trusts(*address))
     }
 
-    pub(super) fn guards(&self, service: &str) -> &[Arc<Route>] {
+    pub(super) fn guards(&self, service: &str) -> &[Arc<IngressRoute>] {
         self.guards.get(service).map_or(&[], Vec::as_slice)
     }
 
     /// Finds the route for a request. `host` is the host that the request names, in lower case. `is_here` says whether the visitor is on
     /// this machine.
-    pub(super) fn find(&self, host: &str, path: &str, is_here: bool) -> Option<(Arc<Route>, Called)> {
+    pub(super) fn find(&self, host: &str, path: &str, is_here: bool) -> Option<(Arc<IngressRoute>, HostForm)> {
         if is_webhook_path(path)
             && let Some(route) = self.routes.get("").into_iter().flatten().find(|route| route.name.is_webhook() && route.name.covers(path))
         {
-            return Some((route.clone(), Called::Address));
+            return Some((route.clone(), HostForm::Address));
         }
         let is_address = host.starts_with('[') || host == "localhost" || host.parse::<Ipv4Addr>().is_ok();
         let (host, called) = match host.strip_suffix(LOCAL) {
-            _ if is_address => (self.of_addresses.as_deref()?, Called::Address),
-            Some(name) if is_here => (name, Called::Local),
-            _ => (host, Called::Name),
+            _ if is_address => (self.of_addresses.as_deref()?, HostForm::Address),
+            Some(name) if is_here => (name, HostForm::Local),
+            _ => (host, HostForm::Name),
         };
         let covers = |host: &str| self.routes.get(host)?.iter().find(|route| route.name.covers(path)).cloned();
         Some((covers(host).or_else(|| covers(&any_below(host)?))?, called))
@@ -152,19 +158,19 @@ fn certified(certificate: &ServedCertificate) -> Result<Arc<CertifiedKey>, Strin
 
 /// The newest table.
 #[derive(Default)]
-pub(super) struct Live(RwLock<Arc<Table>>);
+pub(super) struct LiveTable(RwLock<Arc<RoutingTable>>);
 
-impl Live {
-    pub(super) fn now(&self) -> Arc<Table> {
+impl LiveTable {
+    pub(super) fn now(&self) -> Arc<RoutingTable> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn set(&self, table: Table) {
+    pub(super) fn set(&self, table: RoutingTable) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
     }
 }
 
-impl fmt::Debug for Live {
+impl fmt::Debug for LiveTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Live")
     }
@@ -172,7 +178,7 @@ impl fmt::Debug for Live {
 
 /// If the client sends no server name, or a name for which there is no certificate, the handshake ends with an alert. So the client never
 /// sees a certificate for a different name.
-impl ResolvesServerCert for Live {
+impl ResolvesServerCert for LiveTable {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.now().certificate(&hello.server_name()?.to_ascii_lowercase()).cloned()
     }
@@ -182,8 +188,8 @@ impl ResolvesServerCert for Live {
 mod tests {
     use super::*;
 
-    fn table(names: &[(&str, &str)]) -> Table {
-        let route = |(service, name): &(&str, &str)| Route {
+    fn table(names: &[(&str, &str)]) -> RoutingTable {
+        let route = |(service, name): &(&str, &str)| IngressRoute {
             name: if *name == "true" { PublicName::of_nodes() } else { PublicName::parse(name).expect("a public name") },
             service: (*service).to_owned(),
             port: 80,
@@ -195,7 +201,7 @@ mod tests {
             auth_tasks: None,
             has_default_timeout: false,
         };
-        Table::new(IngressTable { routes: names.iter().map(route).collect(), ..IngressTable::default() })
+        RoutingTable::new(IngressTable { routes: names.iter().map(route).collect(), ..IngressTable::default() })
     }
 
     #[test]

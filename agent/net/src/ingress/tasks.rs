@@ -8,12 +8,12 @@ use super::{
     protocol::http2::{Frames, SMALL_FRAMES_BYTES, UNSENT_BYTES},
     tls,
     wire::{
-        Wire,
+        WireStream,
         buffer::Buffer,
         events::{now_ms, pause},
     },
 };
-use crate::links::Visit;
+use crate::links::UpstreamRequest;
 use disco_model::{
     base::limits::{HEAD_BYTES_MAX, HOLD_MS},
     services::task::TaskNumber,
@@ -42,9 +42,9 @@ pub(super) const PATIENCE_MS: u64 = 5_000;
 const AGAIN_MS: u64 = 100;
 
 /// Where a request should go.
-pub(super) struct Goal<'a> {
+pub(super) struct UpstreamChoice<'a> {
     pub service: &'a str,
-    pub door: Door,
+    pub door: UpstreamPort,
     pub tasks: &'a [TaskNumber],
     /// `None`: the least busy one.
     pub wanted: Option<TaskNumber>,
@@ -59,38 +59,38 @@ pub(super) struct Goal<'a> {
 
 /// A port, and what is spoken there.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Door {
+pub(super) struct UpstreamPort {
     pub port: u16,
     pub is_secure: bool,
     pub is_http2: bool,
 }
 
-pub(super) enum Line {
-    Http1(Rc<Wire>),
+pub(super) enum UpstreamConnection {
+    Http1(Rc<WireStream>),
     /// With the async task that drives it.
     Http2(SendRequest<Buffer>, Task<()>),
 }
 
-pub(super) enum NoLine {
+pub(super) enum NoConnection {
     Unreachable(io::Error),
     /// A task took the connection, but the handshake failed.
     WrongProtocol,
 }
 
 /// There is no task if the service is outside the cluster.
-type Pools = BTreeMap<(Option<TaskNumber>, Door), Rc<Pool>>;
+type Pools = BTreeMap<(Option<TaskNumber>, UpstreamPort), Rc<Pool>>;
 /// The idle connections to one task, each with the time since when. Each request in progress holds a reference, which counts them.
 type Pool = RefCell<Vec<(Open, u64)>>;
 
 struct Open {
-    line: Line,
+    line: UpstreamConnection,
     opened_ms: u64,
     /// Apache refuses a request for another host than that of the handshake. Empty without TLS.
     host: Box<str>,
 }
 
 /// A connection with a request in progress.
-pub(super) struct Lease {
+pub(super) struct LeasedConnection {
     pub task: Option<TaskNumber>,
     open: Open,
     pool: Rc<Pool>,
@@ -99,7 +99,7 @@ pub(super) struct Lease {
 }
 
 #[derive(Default)]
-pub(super) struct Tasks {
+pub(super) struct UpstreamPool {
     pub links: Rc<Links>,
     /// For each service, also where the search for its least busy task begins.
     services: RefCell<BTreeMap<String, (usize, Pools)>>,
@@ -107,7 +107,7 @@ pub(super) struct Tasks {
     pub held: RefCell<Vec<(String, u16)>>,
 }
 
-impl Tasks {
+impl UpstreamPool {
     /// Closes the connections that have been idle for too long. Returns whether any remain.
     pub(super) fn close_unused(&self) -> bool {
         let mut services = self.services.borrow_mut();
@@ -129,26 +129,36 @@ impl Tasks {
     ///
     /// # Errors
     /// No task can be reached.
-    pub(super) async fn lease(&self, goal: &Goal<'_>, is_careful: bool, executor: &LocalExecutor<'static>) -> Result<Lease, NoLine> {
+    pub(super) async fn lease(
+        &self,
+        goal: &UpstreamChoice<'_>,
+        is_careful: bool,
+        executor: &LocalExecutor<'static>,
+    ) -> Result<LeasedConnection, NoConnection> {
         let (task, pool) = self.choose(goal, goal.wanted);
         loop {
             let Some((mut open, since_ms)) = pool.borrow_mut().pop() else { break };
             if now_ms() < since_ms + KEPT_MS && (!goal.door.is_secure || *open.host == *goal.host) && open.line.is_idle(is_careful) {
-                return Ok(Lease { task, open, pool, is_wanted: true });
+                return Ok(LeasedConnection { task, open, pool, is_wanted: true });
             }
         }
         // Boxed, because each connection's future would be as large otherwise.
         Box::pin(async move {
-            let visit = Visit { target: goal.service.to_owned(), port: goal.door.port, wanted: task };
-            let (found, socket) = self.find(&visit, goal.timeout_ms.max(HOLD_MS)).await.map_err(NoLine::Unreachable)?;
-            let line = Line::open(socket, goal, executor).await?;
+            let visit = UpstreamRequest { target: goal.service.to_owned(), port: goal.door.port, wanted: task };
+            let (found, socket) = self.find(&visit, goal.timeout_ms.max(HOLD_MS)).await.map_err(NoConnection::Unreachable)?;
+            let line = UpstreamConnection::open(socket, goal, executor).await?;
             let open = Open { line, opened_ms: now_ms(), host: if goal.door.is_secure { goal.host } else { "" }.into() };
-            Ok(Lease { task: found, open, pool: if found == task { pool } else { self.choose(goal, found).1 }, is_wanted: found == task })
+            Ok(LeasedConnection {
+                task: found,
+                open,
+                pool: if found == task { pool } else { self.choose(goal, found).1 },
+                is_wanted: found == task,
+            })
         })
         .await
     }
 
-    async fn find(&self, visit: &Visit, hold_ms: u64) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
+    async fn find(&self, visit: &UpstreamRequest, hold_ms: u64) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
         let (last_ms, mut end_ms) = (now_ms().saturating_add(hold_ms), now_ms() + PATIENCE_MS);
         loop {
             if self.held.borrow().iter().any(|(service, port)| *service == visit.target && *port == visit.port) {
@@ -168,7 +178,7 @@ impl Tasks {
     }
 
     /// Chooses the task with the fewest requests in progress. Ties are broken by round robin.
-    fn choose(&self, goal: &Goal<'_>, wanted: Option<TaskNumber>) -> (Option<TaskNumber>, Rc<Pool>) {
+    fn choose(&self, goal: &UpstreamChoice<'_>, wanted: Option<TaskNumber>) -> (Option<TaskNumber>, Rc<Pool>) {
         let mut services = self.services.borrow_mut();
         let (turn, pools) = match services.get_mut(goal.service) {
             Some(known) => known,
@@ -183,8 +193,8 @@ impl Tasks {
     }
 }
 
-impl Lease {
-    pub(super) fn line(&mut self) -> &mut Line {
+impl LeasedConnection {
+    pub(super) fn line(&mut self) -> &mut UpstreamConnection {
         &mut self.open.line
     }
 
@@ -196,42 +206,46 @@ impl Lease {
     }
 }
 
-impl Line {
-    async fn open(socket: OwnedFd, goal: &Goal<'_>, executor: &LocalExecutor<'static>) -> Result<Line, NoLine> {
-        let mut wire = Wire::new(socket).map_err(NoLine::Unreachable)?;
+impl UpstreamConnection {
+    async fn open(
+        socket: OwnedFd,
+        goal: &UpstreamChoice<'_>,
+        executor: &LocalExecutor<'static>,
+    ) -> Result<UpstreamConnection, NoConnection> {
+        let mut wire = WireStream::new(socket).map_err(NoConnection::Unreachable)?;
         if goal.door.is_secure {
             let name = ServerName::try_from(goal.host.to_owned()).unwrap_or(Ipv4Addr::LOCALHOST.into());
             let session =
                 tls::for_tasks(if goal.door.is_http2 { b"h2" } else { b"http/1.1" }).and_then(|it| ClientConnection::new(it, name));
-            wire.secure(session.map_err(|_| NoLine::WrongProtocol)?.into()).map_err(|_| NoLine::WrongProtocol)?;
-            poll_fn(|cx| wire.poll_handshake(cx)).await.map_err(|_| NoLine::WrongProtocol)?;
+            wire.secure(session.map_err(|_| NoConnection::WrongProtocol)?.into()).map_err(|_| NoConnection::WrongProtocol)?;
+            poll_fn(|cx| wire.poll_handshake(cx)).await.map_err(|_| NoConnection::WrongProtocol)?;
         }
         let wire = Rc::new(wire);
         if !goal.door.is_http2 {
-            return Ok(Line::Http1(wire));
+            return Ok(UpstreamConnection::Http1(wire));
         }
         let mut settings = h2::client::Builder::new();
         settings.enable_push(false).max_header_list_size(HEAD_BYTES_MAX as u32);
         settings.max_send_buffer_size(UNSENT_BYTES).data_frame_budget(SMALL_FRAMES_BYTES);
-        let (sender, mut connection) = settings.handshake(Frames(wire.clone())).await.map_err(|_| NoLine::WrongProtocol)?;
+        let (sender, mut connection) = settings.handshake(Frames(wire.clone())).await.map_err(|_| NoConnection::WrongProtocol)?;
         let drive = poll_fn(move |cx| {
             let ended = connection.poll(cx).map(drop);
             // If this fails, so does the next read.
             let _ = wire.poll_flush(cx);
             ended
         });
-        Ok(Line::Http2(sender, executor.spawn(drive)))
+        Ok(UpstreamConnection::Http2(sender, executor.spawn(drive)))
     }
 
     /// A task that has sent anything since its last answer has closed the connection, or is out of step.
     fn is_idle(&mut self, is_careful: bool) -> bool {
         let cx = &mut Context::from_waker(Waker::noop());
         match self {
-            Line::Http1(wire) => {
+            UpstreamConnection::Http1(wire) => {
                 wire.socket.look_again(is_careful);
                 wire.poll_fill(cx).is_pending() && wire.input.borrow().is_empty()
             }
-            Line::Http2(sender, driver) => !driver.is_finished() && matches!(sender.poll_ready(cx), Poll::Ready(Ok(()))),
+            UpstreamConnection::Http2(sender, driver) => !driver.is_finished() && matches!(sender.poll_ready(cx), Poll::Ready(Ok(()))),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The settings of TLS, for visitors and for tasks.
 
-use super::table::Live;
+use super::table::LiveTable;
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, ServerConfig, SignatureScheme,
     client::{
@@ -18,7 +18,7 @@ use std::{io, sync::Arc};
 ///
 /// # Errors
 /// The system's random number generator has failed.
-pub(super) fn for_visitors(certificates: Arc<Live>) -> io::Result<Arc<ServerConfig>> {
+pub(super) fn for_visitors(certificates: Arc<LiveTable>) -> io::Result<Arc<ServerConfig>> {
     let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&TLS12, &TLS13])
         .map_err(io::Error::other)?

@@ -1,11 +1,11 @@
 //! In the daemon: notices when `discod ingress` refuses visitors, or has died.
 
 use super::messages::Message;
-use crate::lifecycle::Place;
+use crate::lifecycle::ProcessSetup;
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    network::ingress::{VisitorLimit, VisitorLoad, VisitorTrouble},
-    services::runner::Resident,
+    network::ingress::{VisitorLimit, VisitorLoad, VisitorProblem},
+    services::runner::ResidentProcess,
 };
 use disco_os::frame;
 use futures_lite::FutureExt;
@@ -20,20 +20,20 @@ use std::{
 /// How long a restart is reported, so that a leader hears of it.
 const RESTART_TOLD: Duration = Duration::from_secs(60);
 
-pub(super) struct Watch {
+pub(super) struct IngressWatch {
     /// Whether the process has routes, and so no reason to exit.
     is_serving: AtomicBool,
     fed: (Sender<()>, Receiver<()>),
     restarts: (Sender<()>, Receiver<()>),
 }
 
-impl Default for Watch {
-    fn default() -> Watch {
-        Watch { is_serving: AtomicBool::new(false), fed: async_channel::bounded(1), restarts: async_channel::bounded(1) }
+impl Default for IngressWatch {
+    fn default() -> IngressWatch {
+        IngressWatch { is_serving: AtomicBool::new(false), fed: async_channel::bounded(1), restarts: async_channel::bounded(1) }
     }
 }
 
-impl Watch {
+impl IngressWatch {
     pub(super) fn set_serving(&self, is_serving: bool) {
         self.is_serving.store(is_serving, Relaxed);
         if is_serving {
@@ -48,9 +48,9 @@ impl Watch {
         }
     }
 
-    pub(super) async fn run(&self, place: &Place, report: impl Fn(Vec<VisitorTrouble>)) {
+    pub(super) async fn run(&self, place: &ProcessSetup, report: impl Fn(Vec<VisitorProblem>)) {
         let lists = Mutex::new([Vec::new(), Vec::new()]);
-        let set = |at: usize, list: Vec<VisitorTrouble>| {
+        let set = |at: usize, list: Vec<VisitorProblem>| {
             let mut lists = lists.lock().unwrap_or_else(PoisonError::into_inner);
             if lists[at] != list {
                 lists[at] = list;
@@ -59,18 +59,18 @@ impl Watch {
         };
         let restarts = async {
             while self.restarts.1.recv().await.is_ok() {
-                set(0, vec![VisitorTrouble::Restart]);
+                set(0, vec![VisitorProblem::Restart]);
                 async_io::Timer::after(RESTART_TOLD).await;
                 let _ = self.restarts.1.try_recv();
                 set(0, Vec::new());
             }
         };
-        restarts.or(self.follow(place, |limits| set(1, limits.into_iter().map(VisitorTrouble::Limit).collect()))).await;
+        restarts.or(self.follow(place, |limits| set(1, limits.into_iter().map(VisitorProblem::Limit).collect()))).await;
     }
 
-    async fn follow(&self, place: &Place, report: impl Fn(Vec<VisitorLimit>)) {
+    async fn follow(&self, place: &ProcessSetup, report: impl Fn(Vec<VisitorLimit>)) {
         while self.fed.1.recv().await.is_ok() {
-            let Ok(stream) = place.connect(Resident::Ingress).await else { continue };
+            let Ok(stream) = place.connect(ResidentProcess::Ingress).await else { continue };
             // A process that ends, retires, or does not know the question closes the connection.
             let _ = frame::send(&mut &stream, &Message::Load { follow: true }).await;
             while let Ok(Some(VisitorLoad { reached, .. })) = frame::receive(&mut &stream).await {

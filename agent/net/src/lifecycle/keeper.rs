@@ -1,9 +1,9 @@
 //! Keeps one process running while its table is not empty, and sends it each new table.
 
-use super::{About, Place, Question};
+use super::{ProcessInfo, ProcessQuery, ProcessSetup};
 use async_channel::{Receiver, Sender};
-use disco_model::services::runner::Resident;
-use disco_os::resident::Rank;
+use disco_model::services::runner::ResidentProcess;
+use disco_os::resident::ProcessRole;
 use futures_lite::{AsyncReadExt, FutureExt};
 use proto::Spawner;
 use smol::Async;
@@ -22,16 +22,20 @@ use std::{
 const AGAIN: Duration = Duration::from_millis(500);
 
 /// What differs between the two processes.
-pub(crate) trait Charge: Send + Sync + 'static {
-    const ROLE: Resident;
+pub(crate) trait SupervisedProcess: Send + Sync + 'static {
+    const ROLE: ResidentProcess;
     type Table: Send + Sync;
 
     /// Whether the node needs no process with this table.
     fn is_empty(table: &Self::Table) -> bool;
 
     /// Sends the process the table and whatever else it lacks. If that must be tried again, returns how long to wait.
-    fn feed(&self, place: &Place, table: &Self::Table, to: &Async<UnixStream>)
-    -> impl Future<Output = io::Result<Option<Duration>>> + Send;
+    fn feed(
+        &self,
+        place: &ProcessSetup,
+        table: &Self::Table,
+        to: &Async<UnixStream>,
+    ) -> impl Future<Output = io::Result<Option<Duration>>> + Send;
 
     /// A process was started, because none answered.
     fn has_started(&self) {}
@@ -40,8 +44,8 @@ pub(crate) trait Charge: Send + Sync + 'static {
     fn lacks_process(&self, error: Option<io::Error>);
 }
 
-pub(crate) struct Keeper<C: Charge> {
-    pub place: Arc<Place>,
+pub(crate) struct ProcessSupervisor<C: SupervisedProcess> {
+    pub place: Arc<ProcessSetup>,
     pub charge: C,
     /// `None`: the daemon has not got a table yet, and a process that it finds keeps the one that it has.
     table: Mutex<Option<Arc<C::Table>>>,
@@ -52,10 +56,10 @@ pub(crate) struct Keeper<C: Charge> {
     failure: Mutex<Option<String>>,
 }
 
-impl<C: Charge> Keeper<C> {
-    pub(crate) fn spawn(place: Arc<Place>, charge: C, spawner: &Spawner) -> Arc<Keeper<C>> {
+impl<C: SupervisedProcess> ProcessSupervisor<C> {
+    pub(crate) fn spawn(place: Arc<ProcessSetup>, charge: C, spawner: &Spawner) -> Arc<ProcessSupervisor<C>> {
         let (changed, changes) = async_channel::bounded(1);
-        let keeper = Arc::new(Keeper {
+        let keeper = Arc::new(ProcessSupervisor {
             place,
             charge,
             table: Mutex::default(),
@@ -88,7 +92,7 @@ impl<C: Charge> Keeper<C> {
             let failure = || self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let stream = self.place.connect(C::ROLE).await.map_err(|error| failure().map_or(error, io::Error::other))?;
             // One that does not know the question closes the connection, which is an answer too.
-            let _ = super::ask::<About>(&stream, &Question::About).await;
+            let _ = super::ask::<ProcessInfo>(&stream, &ProcessQuery::About).await;
         }
         Ok(())
     }
@@ -127,7 +131,7 @@ impl<C: Charge> Keeper<C> {
     async fn talk(&self, changes: &Receiver<()>) -> io::Result<()> {
         let stream = match self.place.connect(C::ROLE).await {
             Err(_) if self.is_needed() => {
-                self.place.start(C::ROLE, Rank::Current).await?;
+                self.place.start(C::ROLE, ProcessRole::Current).await?;
                 self.charge.has_started();
                 self.place.connect(C::ROLE).await?
             }

@@ -8,11 +8,11 @@ pub(crate) mod runner;
 
 use disco_model::{
     base::ids::NodeId,
-    services::runner::{LinkRequest, Resident},
+    services::runner::{LinkRequest, ResidentProcess},
 };
 use disco_os::{
     descriptor, frame, helpers,
-    resident::{self, Home, Rank},
+    resident::{self, ProcessFiles, ProcessRole},
 };
 use minicbor::{Decode, Encode};
 use smol::Async;
@@ -25,7 +25,7 @@ use std::{
 
 /// Where the processes `discod links` and `discod ingress` run, and for which node.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct ProcessSetup {
     pub node: NodeId,
     /// The host name or address at which others reach this node.
     pub host: String,
@@ -38,24 +38,24 @@ pub struct Place {
     pub is_service: bool,
 }
 
-impl Place {
-    pub(crate) fn home(&self, role: Resident) -> Home<'_> {
-        Home { folder: &self.folder, role }
+impl ProcessSetup {
+    pub(crate) fn home(&self, role: ResidentProcess) -> ProcessFiles<'_> {
+        ProcessFiles { folder: &self.folder, role }
     }
 
     /// Connects to the current process.
-    pub(crate) async fn connect(&self, role: Resident) -> io::Result<Async<UnixStream>> {
+    pub(crate) async fn connect(&self, role: ResidentProcess) -> io::Result<Async<UnixStream>> {
         resident::connect(&self.home(role).current()).await
     }
 
-    pub(crate) async fn start(&self, role: Resident, rank: Rank) -> io::Result<()> {
+    pub(crate) async fn start(&self, role: ResidentProcess, rank: ProcessRole) -> io::Result<()> {
         if self.is_service {
             let text = |path: &Path| path.to_string_lossy().into_owned();
             let (folder, runner) = (text(&self.folder), text(&self.runner));
             let request = match (rank, role) {
-                (Rank::Successor, _) => LinkRequest::BeginSuccessor { role, folder, runner },
-                (Rank::Current, Resident::Ingress) => LinkRequest::BeginIngress { folder },
-                (Rank::Current, _) => LinkRequest::Begin { folder, runner },
+                (ProcessRole::Successor, _) => LinkRequest::BeginSuccessor { role, folder, runner },
+                (ProcessRole::Current, ResidentProcess::Ingress) => LinkRequest::BeginIngress { folder },
+                (ProcessRole::Current, _) => LinkRequest::Begin { folder, runner },
             };
             return runner::ask(&self.runner, request).await.map(drop);
         }
@@ -76,7 +76,7 @@ impl Place {
 
 /// The questions that both processes answer. Each has these two among its own messages, with the same numbers.
 #[derive(Clone, Copy, Debug, Encode)]
-pub(crate) enum Question {
+pub(crate) enum ProcessQuery {
     #[n(16)]
     About,
     #[n(17)]
@@ -85,7 +85,7 @@ pub(crate) enum Question {
 
 /// What a process says about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct About {
+pub struct ProcessInfo {
     #[n(0)]
     pub pid: u32,
     /// The SHA-256 of its program. Empty: it is too old to say so.

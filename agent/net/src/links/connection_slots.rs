@@ -19,7 +19,7 @@ const REMEMBERED: Duration = Duration::from_secs(60);
 /// The full names of the calling and the called service.
 type Link = Rc<(String, String)>;
 
-pub(super) struct Places {
+pub(super) struct ConnectionSlots {
     max: usize,
     taken: Cell<usize>,
     /// How many of them belong to visitors, or to connections between two other nodes.
@@ -29,17 +29,17 @@ pub(super) struct Places {
 }
 
 /// Counts one connection until it is dropped.
-pub(super) struct Place<'a>(&'a Places, Link);
+pub(super) struct ConnectionSlot<'a>(&'a ConnectionSlots, Link);
 
-impl Places {
-    pub(super) fn of_this_machine() -> Places {
+impl ConnectionSlots {
+    pub(super) fn of_this_machine() -> ConnectionSlots {
         // A connection needs two descriptors. A fifth of them stay for lanes, listeners and DNS.
         let by_descriptors = share::files() / 5 * 2;
-        Places::new((share::memory_bytes() / BYTES_PER_PLACE).min(by_descriptors).max(PLACES_MIN) as usize)
+        ConnectionSlots::new((share::memory_bytes() / BYTES_PER_PLACE).min(by_descriptors).max(PLACES_MIN) as usize)
     }
 
-    fn new(max: usize) -> Places {
-        Places { max, taken: Cell::new(0), foreign: Cell::new(0), by_link: RefCell::default(), reached: RefCell::default() }
+    fn new(max: usize) -> ConnectionSlots {
+        ConnectionSlots { max, taken: Cell::new(0), foreign: Cell::new(0), by_link: RefCell::default(), reached: RefCell::default() }
     }
 
     pub(super) fn taken(&self) -> usize {
@@ -51,7 +51,7 @@ impl Places {
     ///
     /// # Errors
     /// `QuotaExceeded`: a limit is reached.
-    pub(super) fn take(&self, service: &str, target: &str) -> io::Result<Place<'_>> {
+    pub(super) fn take(&self, service: &str, target: &str) -> io::Result<ConnectionSlot<'_>> {
         let (mut by_link, link) = (self.by_link.borrow_mut(), Rc::new((service.to_owned(), target.to_owned())));
         let (link, own) = by_link.get_key_value(&link).map_or((link, 0), |(link, own)| (link.clone(), *own));
         let free = (self.max - self.taken.get()).min(if service.is_empty() { self.max / 2 - self.foreign.get() } else { self.max });
@@ -67,7 +67,7 @@ impl Places {
         by_link.insert(link.clone(), own + 1);
         self.taken.update(|count| count + 1);
         self.foreign.update(|count| count + usize::from(service.is_empty()));
-        Ok(Place(self, link))
+        Ok(ConnectionSlot(self, link))
     }
 
     /// The limits that have refused a connection lately.
@@ -82,9 +82,9 @@ impl Places {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for ConnectionSlot<'_> {
     fn drop(&mut self) {
-        let Place(places, link) = self;
+        let ConnectionSlot(places, link) = self;
         places.taken.update(|count| count - 1);
         places.foreign.update(|count| count - usize::from(link.0.is_empty()));
         let mut by_link = places.by_link.borrow_mut();
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn no_link_takes_all_places_and_visitors_get_at_most_half() {
-        let places = Places::new(640);
+        let places = ConnectionSlots::new(640);
         let fill = |(service, target)| (0..1_000).filter_map(|_| places.take(service, target).ok()).collect::<Vec<_>>();
         assert_eq!(fill(("web", "db")).len(), 560);
         assert_eq!(places.reached(), [NetworkLimit::Link { service: "web".into(), target: "db".into(), max: 560 }]);

@@ -4,7 +4,7 @@
 //! answered a later demand.
 
 use disco_model::services::{
-    sleep::{Demand, Sleeper, Supply, Wakefulness},
+    sleep::{SleepState, SleepStatus, SleepableTask, WakeDemand},
     task::TaskNumber,
 };
 use std::{
@@ -16,16 +16,16 @@ use std::{
 const AFTER_ERRAND: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy)]
-pub(super) enum Purpose {
+pub(super) enum ConnectionPurpose {
     Request,
     /// `disco exec`, `disco forward`, or the command before a backup.
     Errand,
 }
 
 #[derive(Default)]
-pub(super) struct Book {
+pub(super) struct DemandTracker {
     accounts: BTreeMap<TaskNumber, Account>,
-    told: Demand,
+    told: WakeDemand,
 }
 
 struct Account {
@@ -34,29 +34,29 @@ struct Account {
     last_request: Instant,
     last_errand: Instant,
     /// What the daemon has last said, and since when the task is in that kind of state.
-    heard: Option<(Wakefulness, Instant)>,
+    heard: Option<(SleepState, Instant)>,
     /// The number of the last demand that named it as idle, until the daemon has answered a later one.
     named_idle: Option<u64>,
 }
 
 impl Account {
     fn idle_at(&self) -> Option<Instant> {
-        let after = self.after.filter(|_| self.uses == 0 && matches!(self.heard, Some((Wakefulness::Awake { .. }, _))))?;
+        let after = self.after.filter(|_| self.uses == 0 && matches!(self.heard, Some((SleepState::Awake { .. }, _))))?;
         Some(self.last_request.checked_add(after)?.max(self.last_errand + after.min(AFTER_ERRAND)))
     }
 
     fn is_asleep(&self) -> bool {
-        matches!(self.heard, Some((Wakefulness::Asleep, _)))
+        matches!(self.heard, Some((SleepState::Asleep, _)))
     }
 }
 
-impl Book {
+impl DemandTracker {
     /// Each process has numbers of its own, so an answer to its predecessor does not count.
-    pub(super) fn new(pid: u32) -> Book {
-        Book { told: Demand { number: u64::from(pid) << 32, ..Demand::default() }, ..Book::default() }
+    pub(super) fn new(pid: u32) -> DemandTracker {
+        DemandTracker { told: WakeDemand { number: u64::from(pid) << 32, ..WakeDemand::default() }, ..DemandTracker::default() }
     }
 
-    pub(super) fn handle_table(&mut self, sleepers: &BTreeMap<TaskNumber, Sleeper>, now: Instant) {
+    pub(super) fn handle_table(&mut self, sleepers: &BTreeMap<TaskNumber, SleepableTask>, now: Instant) {
         self.accounts.retain(|task, _| sleepers.contains_key(task));
         for (task, sleeper) in sleepers {
             let new = Account { uses: 0, after: None, last_request: now, last_errand: now, heard: None, named_idle: None };
@@ -67,7 +67,7 @@ impl Book {
         }
     }
 
-    pub(super) fn handle_supply(&mut self, supply: &Supply, now: Instant) {
+    pub(super) fn handle_supply(&mut self, supply: &SleepStatus, now: Instant) {
         for (task, account) in &mut self.accounts {
             account.named_idle.take_if(|named| *named < supply.follows && supply.follows <= self.told.number);
             account.heard = supply.tasks.get(task).map(|state| {
@@ -82,17 +82,17 @@ impl Book {
         self.accounts.get_mut(&task).map(|account| account.uses += 1).is_some()
     }
 
-    pub(super) fn end_use(&mut self, task: TaskNumber, purpose: Purpose, now: Instant) {
+    pub(super) fn end_use(&mut self, task: TaskNumber, purpose: ConnectionPurpose, now: Instant) {
         let Some(account) = self.accounts.get_mut(&task) else { return };
         account.uses = account.uses.saturating_sub(1);
         match purpose {
-            Purpose::Request => account.last_request = now,
-            Purpose::Errand => account.last_errand = now,
+            ConnectionPurpose::Request => account.last_request = now,
+            ConnectionPurpose::Errand => account.last_errand = now,
         }
     }
 
     /// How the task stands, and since when. `None`: that is not certain now.
-    pub(super) fn state_of(&self, task: TaskNumber) -> Option<&(Wakefulness, Instant)> {
+    pub(super) fn state_of(&self, task: TaskNumber) -> Option<&(SleepState, Instant)> {
         self.accounts.get(&task).filter(|account| account.named_idle.is_none())?.heard.as_ref()
     }
 
@@ -102,13 +102,13 @@ impl Book {
 
     /// Whether the services that the task needs must be awake.
     pub(super) fn is_active(&self, task: TaskNumber) -> bool {
-        let runs = |account: &Account| matches!(account.heard, Some((Wakefulness::Waking | Wakefulness::Awake { .. }, _)));
+        let runs = |account: &Account| matches!(account.heard, Some((SleepState::Waking | SleepState::Awake { .. }, _)));
         self.accounts.get(&task).is_some_and(|account| account.uses > 0 || runs(account))
     }
 
     /// The demand that the daemon must have. `is_prepared`: whether the services that a task needs have woken.
-    pub(super) fn poll_demand(&mut self, now: Instant, is_prepared: impl Fn(TaskNumber) -> bool) -> &Demand {
-        let mut demand = Demand { number: self.told.number, ..Demand::default() };
+    pub(super) fn poll_demand(&mut self, now: Instant, is_prepared: impl Fn(TaskNumber) -> bool) -> &WakeDemand {
+        let mut demand = WakeDemand { number: self.told.number, ..WakeDemand::default() };
         for (task, account) in &self.accounts {
             demand.idle.extend(account.idle_at().filter(|at| *at <= now).map(|_| task));
             demand.called.extend((account.uses > 0 && account.is_asleep() && is_prepared(*task)).then_some(task));
@@ -133,18 +133,18 @@ mod tests {
     use super::*;
 
     const WEB: TaskNumber = TaskNumber(1);
-    const AWAKE: Wakefulness = Wakefulness::Awake { ports: BTreeMap::new(), listening: None };
+    const AWAKE: SleepState = SleepState::Awake { ports: BTreeMap::new(), listening: None };
 
     /// A task that sleeps after 900 s, and a clock in seconds.
-    fn awake() -> (Book, impl Fn(u64) -> Instant) {
-        let (mut book, start) = (Book::new(7), Instant::now());
-        book.handle_table(&[(WEB, Sleeper { after_ms: Some(900_000), ..Sleeper::default() })].into(), start);
+    fn awake() -> (DemandTracker, impl Fn(u64) -> Instant) {
+        let (mut book, start) = (DemandTracker::new(7), Instant::now());
+        book.handle_table(&[(WEB, SleepableTask { after_ms: Some(900_000), ..SleepableTask::default() })].into(), start);
         book.handle_supply(&supply(0, AWAKE), start);
         (book, move |seconds| start + Duration::from_secs(seconds))
     }
 
-    fn supply(follows: u64, state: Wakefulness) -> Supply {
-        Supply { follows, tasks: [(WEB, state)].into() }
+    fn supply(follows: u64, state: SleepState) -> SleepStatus {
+        SleepStatus { follows, tasks: [(WEB, state)].into() }
     }
 
     #[test]
@@ -152,12 +152,12 @@ mod tests {
         let (mut book, at) = awake();
         assert_eq!(book.poll_deadline(), Some(at(900)));
         assert!(book.begin_use(WEB) && book.begin_use(WEB) && !book.begin_use(TaskNumber(2)));
-        book.end_use(WEB, Purpose::Request, at(10));
+        book.end_use(WEB, ConnectionPurpose::Request, at(10));
         assert!(book.poll_demand(at(5_000), |_| true).idle.is_empty() && book.poll_deadline().is_none());
-        book.end_use(WEB, Purpose::Request, at(5_000));
+        book.end_use(WEB, ConnectionPurpose::Request, at(5_000));
         for (errand, idle) in [(5_001, 5_900), (5_890, 5_950)] {
             book.begin_use(WEB);
-            book.end_use(WEB, Purpose::Errand, at(errand));
+            book.end_use(WEB, ConnectionPurpose::Errand, at(errand));
             assert_eq!(book.poll_deadline(), Some(at(idle)));
         }
         assert!(book.poll_demand(at(5_950), |_| true).idle.contains(&WEB) && book.poll_deadline().is_none());
@@ -173,7 +173,7 @@ mod tests {
             book.handle_supply(&supply(stale, AWAKE), at(900));
             assert_eq!(book.state_of(WEB), None);
         }
-        book.handle_supply(&supply(used, Wakefulness::Asleep), at(900));
+        book.handle_supply(&supply(used, SleepState::Asleep), at(900));
         assert!(book.is_active(WEB) && book.poll_demand(at(900), |_| false).called.is_empty(), "its database comes first");
         assert!(book.poll_demand(at(901), |_| true).called.contains(&WEB));
         book.handle_supply(&supply(used + 1, AWAKE), at(902));

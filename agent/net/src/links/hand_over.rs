@@ -15,7 +15,7 @@ const OPENS_WITHIN: Duration = Duration::from_secs(2);
 const YOUNG: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Succession {
+pub(super) struct ProcessHandOver {
     /// When this process was made a successor, and later when it got ready.
     since: Cell<Option<Instant>>,
     is_ready: Cell<bool>,
@@ -23,7 +23,7 @@ pub(super) struct Succession {
     open: RefCell<Vec<Weak<dyn AsFd>>>,
 }
 
-impl Succession {
+impl ProcessHandOver {
     pub(super) fn begin(&self) {
         self.since.set(Some(Instant::now()));
         self.is_ready.set(false);

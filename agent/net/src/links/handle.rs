@@ -2,14 +2,14 @@
 //! process, as well as the connections that arrive from other nodes.
 
 use super::{
-    LinkFacts,
-    messages::{Message, Setting},
+    LinkStatistics,
+    messages::{LinksSettings, Message},
 };
 use crate::{
     lifecycle,
     lifecycle::{
-        Place,
-        keeper::{Charge, Keeper},
+        ProcessSetup,
+        keeper::{ProcessSupervisor, SupervisedProcess},
         runner,
     },
 };
@@ -17,7 +17,7 @@ use async_channel::{Receiver, Sender};
 use disco_model::{
     network::{link::LinkTable, table::NetworkLimit},
     services::{
-        runner::{LinkRequest, Resident},
+        runner::{LinkRequest, ResidentProcess},
         task::TaskNumber,
     },
 };
@@ -37,14 +37,14 @@ use std::{
 
 #[derive(Clone)]
 pub struct Links {
-    pub(crate) keeper: Arc<Keeper<Tables>>,
+    pub(crate) keeper: Arc<ProcessSupervisor<Tables>>,
     pub(super) spawner: Spawner,
 }
 
 impl Links {
-    pub fn new(place: Place, spawner: &Spawner) -> Links {
+    pub fn new(place: ProcessSetup, spawner: &Spawner) -> Links {
         let tables = Tables { fed: async_channel::bounded(1), has_warned: AtomicBool::new(false) };
-        Links { keeper: Keeper::spawn(Arc::new(place), tables, spawner), spawner: spawner.clone() }
+        Links { keeper: ProcessSupervisor::spawn(Arc::new(place), tables, spawner), spawner: spawner.clone() }
     }
 
     /// Replaces the table.
@@ -57,7 +57,7 @@ impl Links {
         let place = self.keeper.place.clone();
         let pass = async move {
             let passed = async {
-                let stream = place.connect(Resident::Links).await?;
+                let stream = place.connect(ResidentProcess::Links).await?;
                 frame::send(&mut &stream, &Message::Carrier).await?;
                 descriptor::send(&stream, connection).await
             };
@@ -92,7 +92,7 @@ impl Links {
     pub async fn watch_limits(self, report: impl Fn(Vec<NetworkLimit>)) {
         report(Vec::new());
         while self.keeper.charge.fed.1.recv().await.is_ok() {
-            let Ok(stream) = self.keeper.place.connect(Resident::Links).await else { continue };
+            let Ok(stream) = self.keeper.place.connect(ResidentProcess::Links).await else { continue };
             // A process that has ended, or does not know the question, closes the connection.
             let _ = frame::send(&mut &stream, &Message::Limits).await;
             let mut has_reported = false;
@@ -110,8 +110,8 @@ impl Links {
     ///
     /// # Errors
     /// The process does not answer.
-    pub async fn facts(&self) -> io::Result<Vec<LinkFacts>> {
-        let Ok(stream) = self.keeper.place.connect(Resident::Links).await else { return Ok(Vec::new()) };
+    pub async fn facts(&self) -> io::Result<Vec<LinkStatistics>> {
+        let Ok(stream) = self.keeper.place.connect(ResidentProcess::Links).await else { return Ok(Vec::new()) };
         lifecycle::ask(&stream, &Message::Facts).await
     }
 }
@@ -122,15 +122,15 @@ pub(crate) struct Tables {
     has_warned: AtomicBool,
 }
 
-impl Charge for Tables {
-    const ROLE: Resident = Resident::Links;
+impl SupervisedProcess for Tables {
+    const ROLE: ResidentProcess = ResidentProcess::Links;
     type Table = LinkTable;
 
     fn is_empty(table: &LinkTable) -> bool {
         table.is_empty()
     }
 
-    async fn feed(&self, place: &Place, table: &LinkTable, to: &Async<UnixStream>) -> io::Result<Option<Duration>> {
+    async fn feed(&self, place: &ProcessSetup, table: &LinkTable, to: &Async<UnixStream>) -> io::Result<Option<Duration>> {
         give_table(place, to, table.clone()).await?;
         let _ = self.fed.0.try_send(());
         self.has_warned.store(false, Relaxed);
@@ -144,8 +144,8 @@ impl Charge for Tables {
     }
 }
 
-pub(crate) async fn give_table(place: &Place, to: &Async<UnixStream>, table: LinkTable) -> io::Result<()> {
-    frame::send(&mut &*to, &Message::Table(Box::new(Setting { node: place.node, host: place.host.clone(), table }))).await
+pub(crate) async fn give_table(place: &ProcessSetup, to: &Async<UnixStream>, table: LinkTable) -> io::Result<()> {
+    frame::send(&mut &*to, &Message::Table(Box::new(LinksSettings { node: place.node, host: place.host.clone(), table }))).await
 }
 
 /// The table for a predecessor. It counts as empty, so the process closes its ports and exits after its last connection. But a connection that
@@ -155,8 +155,8 @@ pub(crate) fn without_duties(table: &LinkTable) -> LinkTable {
 }
 
 /// Opens a connection on which the process `discod ingress` can request connections to tasks.
-pub(crate) async fn for_visitors(place: &Place) -> io::Result<UnixStream> {
-    let stream = place.connect(Resident::Links).await?;
+pub(crate) async fn for_visitors(place: &ProcessSetup) -> io::Result<UnixStream> {
+    let stream = place.connect(ResidentProcess::Links).await?;
     frame::send(&mut &stream, &Message::Visits).await?;
     stream.into_inner()
 }

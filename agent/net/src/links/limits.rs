@@ -1,6 +1,6 @@
 //! Tells the daemon which limits of the network this node has reached.
 
-use super::{proxy::public_ports::is_foreign_address, state::Shared};
+use super::{proxy::public_ports::is_foreign_address, state::LinksState};
 use disco_model::network::table::NetworkLimit;
 use disco_os::frame;
 use smol::Async;
@@ -15,7 +15,7 @@ use std::{
 const CLOSED_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Sends each new list, until another daemon asks or this process has no duties any more.
-pub(super) async fn serve(shared: &Shared, stream: &Async<UnixStream>) -> io::Result<()> {
+pub(super) async fn serve(shared: &LinksState, stream: &Async<UnixStream>) -> io::Result<()> {
     let ((look, looks), mut told) = (async_channel::bounded(1), Vec::new());
     shared.look_at_limits.replace(Some(look));
     while looks.recv().await.is_ok() {

@@ -3,7 +3,7 @@
 
 use disco_model::{
     base::ids::NodeId,
-    network::{link::LinkTable, table::Address},
+    network::{link::LinkTable, table::Ipv4Address},
     services::task::TaskNumber,
 };
 use minicbor::{Decode, Encode, bytes::ByteVec};
@@ -13,14 +13,14 @@ use minicbor::{Decode, Encode, bytes::ByteVec};
 pub(crate) enum Message {
     /// The newest table. More tables can follow on the same connection.
     #[n(0)]
-    Table(#[n(0)] Box<Setting>),
+    Table(#[n(0)] Box<LinksSettings>),
     /// Another node's process has connected to this node's port. The socket follows (`disco_os::descriptor`).
     #[n(1)]
     Carrier,
-    /// Asks for statistics about the links of this node. The answer is a list of [`super::LinkFacts`].
+    /// Asks for statistics about the links of this node. The answer is a list of [`super::LinkStatistics`].
     #[n(2)]
     Facts,
-    /// From now on, the process `discod ingress` sends [`Visit`] messages on this connection to request connections to tasks.
+    /// From now on, the process `discod ingress` sends [`UpstreamRequest`] messages on this connection to request connections to tasks.
     #[n(3)]
     Visits,
     /// This process is a successor. The daemon sends this before the first table.
@@ -38,7 +38,7 @@ pub(crate) enum Message {
     /// Wake this task, and keep it awake while the connection is open. The answer is an `Option<String>` with the reason for a failure.
     #[n(11)]
     Errand(#[n(0)] TaskNumber),
-    /// The answer is [`crate::lifecycle::About`].
+    /// The answer is [`crate::lifecycle::ProcessInfo`].
     #[n(16)]
     About,
     /// Asks for duplicates of the sockets that listen at addresses of the node.
@@ -58,7 +58,7 @@ pub(crate) enum Message {
         #[n(0)]
         task: TaskNumber,
         #[n(1)]
-        to: Address,
+        to: Ipv4Address,
         #[n(2)]
         port: u16,
     },
@@ -67,7 +67,7 @@ pub(crate) enum Message {
 /// Asks for a connection to a task of a public service. The socket for the answer is sent just before this message
 /// (`descriptor::send_with`).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Visit {
+pub struct UpstreamRequest {
     /// The full name of the service.
     #[n(0)]
     pub target: String,
@@ -79,9 +79,9 @@ pub struct Visit {
     pub wanted: Option<TaskNumber>,
 }
 
-/// The answer to [`Visit`]. `task`: `None` if the service is outside the cluster.
+/// The answer to [`UpstreamRequest`]. `task`: `None` if the service is outside the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Visited {
+pub enum UpstreamReply {
     /// The socket that is connected to the task is sent next (`disco_os::descriptor`).
     #[n(0)]
     Direct {
@@ -104,7 +104,7 @@ pub enum Visited {
 
 /// What the process must do.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Setting {
+pub(crate) struct LinksSettings {
     #[n(0)]
     pub node: NodeId,
     /// The host name or address at which others reach this node.
@@ -116,12 +116,12 @@ pub(crate) struct Setting {
 
 /// The type of a message on a carrier. It is sent as the first byte of the TLS record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FrameKind {
     /// Data of the forwarded connection.
     Data = 0,
     /// The sender has no more data to send.
     End = 1,
-    /// [`Open`] follows.
+    /// [`OpenRequest`] follows.
     Open = 2,
     /// The task has accepted the connection.
     Opened = 3,
@@ -129,7 +129,7 @@ pub(super) enum Kind {
     Refused = 4,
     /// Like `Refused`, because the sender has no place for the connection.
     Full = 16,
-    /// The sender accepts no incoming connections, so it has opened this carrier for the receiver to use. The receiver may send `Open` on
+    /// The sender accepts no incoming connections, so it has opened this carrier for the receiver to use. The receiver may send `OpenRequest` on
     /// it.
     Offer = 5,
     /// A [`NodeId`] follows. That node accepts no incoming connections, so the sender wants to reach it through the receiver.
@@ -141,36 +141,36 @@ pub(super) enum Kind {
     Lane = 8,
     /// Like `Through`, for a carrier that will be a lane.
     LaneThrough = 9,
-    /// The answer to `Open` takes longer, because the task is waking.
+    /// The answer to `OpenRequest` takes longer, because the task is waking.
     Waking = 12,
 }
 
-impl Kind {
-    pub(super) fn of(byte: u8) -> Option<Kind> {
+impl FrameKind {
+    pub(super) fn of(byte: u8) -> Option<FrameKind> {
         let all = [
-            Kind::Data,
-            Kind::End,
-            Kind::Open,
-            Kind::Opened,
-            Kind::Refused,
-            Kind::Full,
-            Kind::Offer,
-            Kind::Through,
-            Kind::Join,
-            Kind::Lane,
-            Kind::LaneThrough,
-            Kind::Waking,
+            FrameKind::Data,
+            FrameKind::End,
+            FrameKind::Open,
+            FrameKind::Opened,
+            FrameKind::Refused,
+            FrameKind::Full,
+            FrameKind::Offer,
+            FrameKind::Through,
+            FrameKind::Join,
+            FrameKind::Lane,
+            FrameKind::LaneThrough,
+            FrameKind::Waking,
         ];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
 
-/// As `Open::port`: the task must only wake. No data follows `Opened`.
+/// As `OpenRequest::port`: the task must only wake. No data follows `Opened`.
 pub(super) const ONLY_WAKE: u16 = 0;
 
 /// Asks the process on the other node for a connection to one of its tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Open {
+pub(super) struct OpenRequest {
     /// The full name of the service that calls; empty for a visitor of a public port.
     #[n(0)]
     pub service: String,

@@ -34,11 +34,11 @@ mod switch_client;
 mod switch_order;
 mod transport;
 
-pub use crate::lifecycle::Place;
+pub use crate::lifecycle::ProcessSetup;
 pub use handle::Links;
-pub use messages::{Visit, Visited};
-pub use sleep_handle::SleepTalk;
-pub use statistics::LinkFacts;
+pub use messages::{UpstreamReply, UpstreamRequest};
+pub use sleep_handle::SleepHandle;
+pub use statistics::LinkStatistics;
 
 pub(crate) use handle::{for_visitors, give_table, without_duties};
 pub(crate) use messages::Message;

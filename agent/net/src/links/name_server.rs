@@ -3,11 +3,11 @@
 
 use super::{
     dns::{
-        answers::{Asker, QUESTION_BYTES_MAX, Way, failure, is_question},
+        answers::{DnsClient, NetworkAccess, QUESTION_BYTES_MAX, failure, is_question},
         resolver,
     },
     proxy::listeners::accept_one,
-    state::Shared,
+    state::LinksState,
     transport::carrier::within,
 };
 use crate::share::is_within_share;
@@ -50,7 +50,7 @@ impl Waiting {
     }
 }
 
-pub(super) async fn serve_udp(shared: Rc<Shared>, socket: Async<UdpSocket>) {
+pub(super) async fn serve_udp(shared: Rc<LinksState>, socket: Async<UdpSocket>) {
     if rustix::net::sockopt::socket_recv_buffer_size(&socket).is_ok_and(|bytes| bytes < SOCKET_BYTES) {
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BYTES);
     }
@@ -79,7 +79,7 @@ pub(super) async fn serve_udp(shared: Rc<Shared>, socket: Async<UdpSocket>) {
     }
 }
 
-pub(super) async fn serve_tcp(shared: Rc<Shared>, listener: Async<TcpListener>) {
+pub(super) async fn serve_tcp(shared: Rc<LinksState>, listener: Async<TcpListener>) {
     let mut waiting = Waiting::default();
     loop {
         let stream = accept_one(&listener).await;
@@ -92,7 +92,7 @@ pub(super) async fn serve_tcp(shared: Rc<Shared>, listener: Async<TcpListener>) 
     }
 }
 
-async fn serve_connection(shared: Rc<Shared>, stream: Async<TcpStream>, from: IpAddr, _counted: Rc<()>) -> io::Result<()> {
+async fn serve_connection(shared: Rc<LinksState>, stream: Async<TcpStream>, from: IpAddr, _counted: Rc<()>) -> io::Result<()> {
     stream.get_ref().set_nodelay(true)?;
     loop {
         let question = within(IDLE, resolver::receive(&stream, QUESTION_BYTES_MAX)).await?;
@@ -110,18 +110,19 @@ async fn serve_connection(shared: Rc<Shared>, stream: Async<TcpStream>, from: Ip
 }
 
 /// Answers the relay of a container without root. `None`: the relay must ask an outside server.
-pub(super) fn answer_relay(shared: &Shared, task: TaskNumber, question: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn answer_relay(shared: &LinksState, task: TaskNumber, question: &[u8]) -> Option<Vec<u8>> {
     let setting = shared.setting();
-    let asker = Asker::find(setting.table.network.as_ref()?, Way::Proxy, |seat| seat.task == task && seat.node == setting.node)?;
+    let asker =
+        DnsClient::find(setting.table.network.as_ref()?, NetworkAccess::Proxy, |seat| seat.task == task && seat.node == setting.node)?;
     shared.answers.borrow_mut().answer(&asker, question, false, Instant::now())
 }
 
-fn decide(shared: &Shared, from: IpAddr, question: &[u8], is_udp: bool) -> Decision {
-    let way = if shared.switch.has_tun() { Way::Packets } else { Way::Proxy };
+fn decide(shared: &LinksState, from: IpAddr, question: &[u8], is_udp: bool) -> Decision {
+    let way = if shared.switch.has_tun() { NetworkAccess::Packets } else { NetworkAccess::Proxy };
     // A new task may ask before this process has read that the runner has applied its table.
     let settings = [shared.switch.applied(), shared.setting()];
     let asker = settings.iter().find_map(|setting| {
-        Asker::find(setting.table.network.as_ref()?, way, |seat| seat.address.ip() == from && seat.node == setting.node)
+        DnsClient::find(setting.table.network.as_ref()?, way, |seat| seat.address.ip() == from && seat.node == setting.node)
     });
     match asker.as_ref().and_then(|asker| shared.answers.borrow_mut().answer(asker, question, is_udp, Instant::now())) {
         Some(answer) => Decision::Answer(answer),
@@ -129,6 +130,6 @@ fn decide(shared: &Shared, from: IpAddr, question: &[u8], is_udp: bool) -> Decis
     }
 }
 
-async fn ask_outside(shared: &Shared, servers: &[SocketAddr], question: &[u8], is_udp: bool) -> Vec<u8> {
+async fn ask_outside(shared: &LinksState, servers: &[SocketAddr], question: &[u8], is_udp: bool) -> Vec<u8> {
     resolver::ask(&shared.executor, servers, question, is_udp).await.unwrap_or_else(|| failure(question, RCODE::ServerFailure))
 }

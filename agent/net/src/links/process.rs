@@ -2,17 +2,17 @@
 
 use super::{
     limits,
-    messages::{Message, Setting},
+    messages::{LinksSettings, Message},
     name_server,
-    proxy::{entry, exit, listeners::Listeners, offers::Offers, public_ports::PublicPorts, routing, visits},
+    proxy::{entry, exit, listeners::Listeners, offers::CarrierOffers, public_ports::PublicPorts, routing, visits},
     sleep,
-    state::{Shared, TABLES_DIFFER},
+    state::{LinksState, TABLES_DIFFER},
     switch_client,
 };
-use crate::{lifecycle, lifecycle::About};
+use crate::{lifecycle, lifecycle::ProcessInfo};
 use async_channel::Receiver;
 use disco_model::{base::ids::NodeId, network::link::LinkTable, services::task::TaskNumber};
-use disco_os::{descriptor, frame, resident::Life, syscall};
+use disco_os::{descriptor, frame, resident::ProcessLifeline, syscall};
 use futures_lite::{FutureExt, future::yield_now};
 use minicbor::bytes::ByteVec;
 use smol::Async;
@@ -37,10 +37,10 @@ const FIRST_TABLE: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The socket fails.
-pub fn run(Life { listener, permit, program }: Life, folder: &Path, runner: PathBuf) -> io::Result<()> {
-    let nothing = Setting { node: NodeId(0), host: String::new(), table: LinkTable::default() };
+pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline, folder: &Path, runner: PathBuf) -> io::Result<()> {
+    let nothing = LinksSettings { node: NodeId(0), host: String::new(), table: LinkTable::default() };
     let (changed, changes) = async_channel::bounded(1);
-    let shared = Rc::new(Shared::new(nothing, folder, runner, changed));
+    let shared = Rc::new(LinksState::new(nothing, folder, runner, changed));
     let serving = shared.executor.spawn(accept(shared.clone(), program.into(), Async::new(listener)?));
     let switching = shared.executor.spawn(switch_client::run(shared.clone()));
     let watched = shared.executor.spawn(disco_os::syscall::Watchdog::keep_fed());
@@ -51,8 +51,8 @@ pub fn run(Life { listener, permit, program }: Life, folder: &Path, runner: Path
 }
 
 /// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or no longer permitted.
-async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() -> bool) {
-    let (begun, mut listeners, mut offers, mut pause) = (Instant::now(), Listeners::default(), Offers::default(), AGAIN_FIRST);
+async fn follow(shared: &Rc<LinksState>, changes: &Receiver<()>, is_ours: impl Fn() -> bool) {
+    let (begun, mut listeners, mut offers, mut pause) = (Instant::now(), Listeners::default(), CarrierOffers::default(), AGAIN_FIRST);
     let (mut rested, mut public) = (begun, PublicPorts::default());
     loop {
         offers.follow(shared);
@@ -92,7 +92,7 @@ async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() 
     }
 }
 
-async fn accept(shared: Rc<Shared>, program: Rc<str>, listener: Async<UnixListener>) {
+async fn accept(shared: Rc<LinksState>, program: Rc<str>, listener: Async<UnixListener>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
@@ -105,7 +105,7 @@ async fn accept(shared: Rc<Shared>, program: Rc<str>, listener: Async<UnixListen
 }
 
 /// Serves one connection from the daemon, or from the relay of a container.
-async fn serve(shared: Rc<Shared>, program: Rc<str>, stream: Async<UnixStream>) -> io::Result<()> {
+async fn serve(shared: Rc<LinksState>, program: Rc<str>, stream: Async<UnixStream>) -> io::Result<()> {
     while let Some(message) = frame::receive(&mut &stream).await? {
         match message {
             Message::Table(setting) => {
@@ -130,7 +130,7 @@ async fn serve(shared: Rc<Shared>, program: Rc<str>, stream: Async<UnixStream>) 
             Message::Succeed => shared.succession.begin(),
             Message::Listener => shared.succession.inherit(descriptor::receive(&stream).await?),
             Message::About => {
-                let about = About { pid: std::process::id(), program: (*program).to_owned(), is_ready: shared.succession.is_ready() };
+                let about = ProcessInfo { pid: std::process::id(), program: (*program).to_owned(), is_ready: shared.succession.is_ready() };
                 frame::send(&mut &stream, &about).await?;
             }
             Message::Listeners => lifecycle::send_listeners(&stream, &shared.succession.listeners()).await?,
@@ -165,7 +165,7 @@ async fn serve(shared: Rc<Shared>, program: Rc<str>, stream: Async<UnixStream>) 
 }
 
 /// A task without a switch may start a moment before the table with its seat arrives.
-fn has_seat(shared: &Shared, task: TaskNumber) -> bool {
+fn has_seat(shared: &LinksState, task: TaskNumber) -> bool {
     shared
         .setting()
         .table

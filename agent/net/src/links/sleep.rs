@@ -1,13 +1,13 @@
 //! Tells the daemon which tasks must sleep or wake (`model::services::sleep`), and keeps the services that they need awake, on any node.
 
 use super::{
-    demand::Purpose,
-    messages::{ONLY_WAKE, Open},
+    demand::ConnectionPurpose,
+    messages::{ONLY_WAKE, OpenRequest},
     proxy::{entry, exit},
-    state::Shared,
+    state::LinksState,
 };
 use async_io::Timer;
-use disco_model::{network::link::Endpoint, services::task::TaskNumber};
+use disco_model::{network::link::TaskEndpoint, services::task::TaskNumber};
 use disco_os::frame;
 use futures_lite::{AsyncReadExt, FutureExt};
 use smol::{Async, Task};
@@ -21,7 +21,7 @@ use std::{
 };
 
 /// Serves `Message::Sleep`, until another daemon asks or the table has no task with `sleep`.
-pub(super) async fn serve(shared: &Rc<Shared>, stream: &Async<UnixStream>) -> io::Result<()> {
+pub(super) async fn serve(shared: &Rc<LinksState>, stream: &Async<UnixStream>) -> io::Result<()> {
     let hear = async {
         while let Some(supply) = frame::receive(&mut &*stream).await? {
             shared.sleepers.handle_supply(supply);
@@ -33,7 +33,7 @@ pub(super) async fn serve(shared: &Rc<Shared>, stream: &Async<UnixStream>) -> io
     hear.or(tell(shared, stream)).await
 }
 
-async fn tell(shared: &Rc<Shared>, mut stream: &Async<UnixStream>) -> io::Result<()> {
+async fn tell(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -> io::Result<()> {
     let ((look, looks), mut told, mut keepers) = (async_channel::bounded(1), None, BTreeMap::new());
     let book = &shared.sleepers.book;
     shared.sleepers.look.replace(Some(look));
@@ -51,20 +51,20 @@ async fn tell(shared: &Rc<Shared>, mut stream: &Async<UnixStream>) -> io::Result
 }
 
 /// Wakes a needed task again and again, so that it never becomes idle. Nothing has to be undone if this node fails.
-struct Keeper {
+struct KeepAwake {
     /// A failure counts too: a site without its cache is better than none.
     has_tried: Rc<Cell<bool>>,
     _waking: Task<()>,
 }
 
 /// `keepers`: by the task here, the task that it needs, and the `sleep` of that one.
-fn keep_needed_awake(shared: &Rc<Shared>, keepers: &mut BTreeMap<(TaskNumber, TaskNumber, u64), Keeper>) {
+fn keep_needed_awake(shared: &Rc<LinksState>, keepers: &mut BTreeMap<(TaskNumber, TaskNumber, u64), KeepAwake>) {
     let (setting, mut before) = (shared.setting(), std::mem::take(keepers));
     for (task, sleeper) in setting.table.sleepers.iter().filter(|(task, _)| shared.sleepers.book.borrow().is_active(**task)) {
         for (target, after_ms) in &sleeper.needs {
             for endpoint in setting.table.targets.get(target).into_iter().flat_map(|target| &target.endpoints) {
                 let new = || {
-                    let open = Open {
+                    let open = OpenRequest {
                         service: sleeper.service.clone(),
                         target: target.clone(),
                         task: endpoint.task,
@@ -75,7 +75,7 @@ fn keep_needed_awake(shared: &Rc<Shared>, keepers: &mut BTreeMap<(TaskNumber, Ta
                     let (has_tried, every) = (Rc::<Cell<bool>>::default(), Duration::from_millis(after_ms / 3));
                     let waking = keep_awake(shared.clone(), endpoint.clone(), open, every, has_tried.clone());
                     let impatience = stop_waiting(shared.clone(), has_tried.clone());
-                    Keeper { has_tried, _waking: shared.executor.spawn(waking.or(impatience)) }
+                    KeepAwake { has_tried, _waking: shared.executor.spawn(waking.or(impatience)) }
                 };
                 let key = (*task, endpoint.task, *after_ms);
                 keepers.insert(key, before.remove(&key).unwrap_or_else(new));
@@ -84,10 +84,10 @@ fn keep_needed_awake(shared: &Rc<Shared>, keepers: &mut BTreeMap<(TaskNumber, Ta
     }
 }
 
-async fn keep_awake(shared: Rc<Shared>, endpoint: Endpoint, open: Open, every: Duration, has_tried: Rc<Cell<bool>>) {
+async fn keep_awake(shared: Rc<LinksState>, endpoint: TaskEndpoint, open: OpenRequest, every: Duration, has_tried: Rc<Cell<bool>>) {
     loop {
         let woken = if endpoint.node == shared.setting().node {
-            Box::pin(exit::wake(&shared, open.task, Purpose::Request)).await.map(drop)
+            Box::pin(exit::wake(&shared, open.task, ConnectionPurpose::Request)).await.map(drop)
         } else {
             Box::pin(entry::over_carrier(&shared, &endpoint, &open, false)).await.map(|carrier| shared.keep(carrier.node, carrier))
         };
@@ -102,7 +102,7 @@ async fn keep_awake(shared: Rc<Shared>, endpoint: Endpoint, open: Open, every: D
 }
 
 /// Lets the caller start without a service that does not come up, while its visitor still waits. Never ends.
-async fn stop_waiting(shared: Rc<Shared>, has_tried: Rc<Cell<bool>>) {
+async fn stop_waiting(shared: Rc<LinksState>, has_tried: Rc<Cell<bool>>) {
     Timer::after(Duration::from_secs(30)).await;
     has_tried.set(true);
     shared.sleepers.has_changed();
@@ -110,8 +110,8 @@ async fn stop_waiting(shared: Rc<Shared>, has_tried: Rc<Cell<bool>>) {
 }
 
 /// Serves `Message::Errand`.
-pub(super) async fn serve_errand(shared: &Shared, mut stream: &Async<UnixStream>, task: TaskNumber) -> io::Result<()> {
-    let used = exit::wake(shared, task, Purpose::Errand).await;
+pub(super) async fn serve_errand(shared: &LinksState, mut stream: &Async<UnixStream>, task: TaskNumber) -> io::Result<()> {
+    let used = exit::wake(shared, task, ConnectionPurpose::Errand).await;
     frame::send(&mut stream, &used.as_ref().err().map(io::Error::to_string)).await?;
     stream.read(&mut [0]).await.map(drop)
 }

@@ -1,11 +1,11 @@
 //! The daemon's end of its talk with `discod links` about sleep (`model::services::sleep`).
 
 use super::{Links, messages::Message};
-use crate::lifecycle::Place;
+use crate::lifecycle::ProcessSetup;
 use async_channel::{Receiver, Sender};
 use disco_model::services::{
-    runner::Resident,
-    sleep::{Demand, Supply},
+    runner::ResidentProcess,
+    sleep::{SleepStatus, WakeDemand},
     task::TaskNumber,
 };
 use disco_os::frame;
@@ -22,20 +22,20 @@ const AGAIN_MIN: Duration = Duration::from_millis(20);
 const AGAIN_MAX: Duration = Duration::from_secs(1);
 
 /// Exists only while the node has tasks with `sleep`.
-pub struct SleepTalk {
-    supplies: Sender<Supply>,
+pub struct SleepHandle {
+    supplies: Sender<SleepStatus>,
     _talking: Task<()>,
 }
 
-impl SleepTalk {
-    pub fn tell(&self, supply: Supply) {
+impl SleepHandle {
+    pub fn tell(&self, supply: SleepStatus) {
         // The receiver lives as long as `self`.
         let _ = self.supplies.force_send(supply);
     }
 }
 
 impl Links {
-    pub fn talk_about_sleep(&self, report: impl Fn(Demand) + Send + Sync + 'static) -> SleepTalk {
+    pub fn talk_about_sleep(&self, report: impl Fn(WakeDemand) + Send + Sync + 'static) -> SleepHandle {
         let ((supplies, newer), place) = (async_channel::bounded(1), self.keeper.place.clone());
         let talking = async move {
             let (mut supply, mut pause) = (newer.recv().await.unwrap_or_default(), AGAIN_MIN);
@@ -49,13 +49,13 @@ impl Links {
                 let _ = talk(&place, &mut supply, &newer, hear).await;
                 if has_heard {
                     // The next process does not know which tasks this one has named as idle.
-                    report(Demand::default());
+                    report(WakeDemand::default());
                 }
                 pause = if has_heard { AGAIN_MIN } else { (pause * 2).min(AGAIN_MAX) };
                 async_io::Timer::after(pause).await;
             }
         };
-        SleepTalk { supplies, _talking: self.spawner.0.spawn(talking) }
+        SleepHandle { supplies, _talking: self.spawner.0.spawn(talking) }
     }
 
     /// Wakes a task of this node. It stays awake until the result is dropped. `None`: the task never sleeps.
@@ -66,15 +66,20 @@ impl Links {
         if !self.keeper.table().is_some_and(|table| table.sleepers.contains_key(&task)) {
             return Ok(None);
         }
-        let stream = self.keeper.place.connect(Resident::Links).await?;
+        let stream = self.keeper.place.connect(ResidentProcess::Links).await?;
         frame::send(&mut &stream, &Message::Errand(task)).await?;
         let failure: Option<String> = frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)?;
         failure.map_or(Ok(Some(stream)), |why| Err(io::Error::other(why)))
     }
 }
 
-async fn talk(place: &Place, supply: &mut Supply, newer: &Receiver<Supply>, mut report: impl FnMut(Demand)) -> io::Result<()> {
-    let stream = place.connect(Resident::Links).await?;
+async fn talk(
+    place: &ProcessSetup,
+    supply: &mut SleepStatus,
+    newer: &Receiver<SleepStatus>,
+    mut report: impl FnMut(WakeDemand),
+) -> io::Result<()> {
+    let stream = place.connect(ResidentProcess::Links).await?;
     frame::send(&mut &stream, &Message::Sleep).await?;
     newer.try_recv().into_iter().for_each(|newer| *supply = newer);
     let tell = async {

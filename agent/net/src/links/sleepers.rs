@@ -1,13 +1,13 @@
 //! What this process knows about the node's tasks with `sleep`. A connection to one waits here until the task is awake.
 
 use super::{
-    demand::{Book, Purpose},
+    demand::{ConnectionPurpose, DemandTracker},
     transport::carrier::within,
 };
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::services::{
-    sleep::{Sleeper, Supply, Wakefulness},
+    sleep::{SleepState, SleepStatus, SleepableTask},
     task::TaskNumber,
 };
 use std::{
@@ -24,35 +24,35 @@ pub(super) const WAKES_WITHIN: Duration = Duration::from_secs(120);
 const AGAIN_MIN: Duration = Duration::from_millis(5);
 const AGAIN_MAX: Duration = Duration::from_millis(200);
 
-pub(super) struct Sleepers {
-    pub book: RefCell<Book>,
+pub(super) struct SleepableTasks {
+    pub book: RefCell<DemandTracker>,
     /// Wakes `sleep::serve`.
     pub look: RefCell<Option<Sender<()>>>,
     /// The daemon may tell of a task before the table with it arrives.
-    supply: RefCell<Supply>,
+    supply: RefCell<SleepStatus>,
     /// Dropping these wakes the waiting connections.
     waiting: RefCell<Vec<Sender<()>>>,
 }
 
 /// Keeps a task awake until it is dropped.
-pub(crate) struct Use {
-    sleepers: Rc<Sleepers>,
+pub(crate) struct AwakeGuard {
+    sleepers: Rc<SleepableTasks>,
     task: TaskNumber,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
 }
 
-impl Sleepers {
-    pub(super) fn new() -> Rc<Sleepers> {
-        let book = RefCell::new(Book::new(std::process::id()));
-        Rc::new(Sleepers { book, look: RefCell::default(), supply: RefCell::default(), waiting: RefCell::default() })
+impl SleepableTasks {
+    pub(super) fn new() -> Rc<SleepableTasks> {
+        let book = RefCell::new(DemandTracker::new(std::process::id()));
+        Rc::new(SleepableTasks { book, look: RefCell::default(), supply: RefCell::default(), waiting: RefCell::default() })
     }
 
-    pub(super) fn handle_table(&self, sleepers: &BTreeMap<TaskNumber, Sleeper>) {
+    pub(super) fn handle_table(&self, sleepers: &BTreeMap<TaskNumber, SleepableTask>) {
         self.book.borrow_mut().handle_table(sleepers, Instant::now());
         self.handle_supply(self.supply.take());
     }
 
-    pub(super) fn handle_supply(&self, supply: Supply) {
+    pub(super) fn handle_supply(&self, supply: SleepStatus) {
         self.book.borrow_mut().handle_supply(&supply, Instant::now());
         self.supply.replace(supply);
         self.waiting.take();
@@ -65,20 +65,20 @@ impl Sleepers {
     }
 
     /// `None`: the task never sleeps.
-    pub(super) fn begin_use(self: &Rc<Self>, task: TaskNumber, purpose: Purpose) -> Option<Use> {
+    pub(super) fn begin_use(self: &Rc<Self>, task: TaskNumber, purpose: ConnectionPurpose) -> Option<AwakeGuard> {
         self.book.borrow_mut().begin_use(task).then(|| {
             self.has_changed();
-            Use { sleepers: self.clone(), task, purpose }
+            AwakeGuard { sleepers: self.clone(), task, purpose }
         })
     }
 
     /// The node's port for a declared one. It may be another than before the task slept.
     pub(super) fn port_on_node(&self, task: TaskNumber, declared: u16) -> Option<u16> {
-        if let Wakefulness::Awake { ports, .. } = self.supply.borrow().tasks.get(&task)? { ports.get(&declared).copied() } else { None }
+        if let SleepState::Awake { ports, .. } = self.supply.borrow().tasks.get(&task)? { ports.get(&declared).copied() } else { None }
     }
 }
 
-impl Use {
+impl AwakeGuard {
     /// Waits until the task is awake, and a container also listens on `port`. Returns since when it is awake.
     pub(super) async fn until_awake(&self, port: Option<u16>) -> io::Result<Instant> {
         loop {
@@ -86,9 +86,9 @@ impl Use {
             let is_closed = |open: &Vec<u16>| port.is_some_and(|port| !open.contains(&port));
             match state {
                 // Without root, a relay would accept the connection for a closed port, and then break it.
-                Some((Wakefulness::Awake { listening: Some(open), .. }, since)) if is_closed(&open) && since.elapsed() < WAKES_WITHIN => {}
-                Some((Wakefulness::Awake { .. }, since)) => return Ok(since),
-                Some((Wakefulness::Down, _)) => break,
+                Some((SleepState::Awake { listening: Some(open), .. }, since)) if is_closed(&open) && since.elapsed() < WAKES_WITHIN => {}
+                Some((SleepState::Awake { .. }, since)) => return Ok(since),
+                Some((SleepState::Down, _)) => break,
                 None if !self.sleepers.book.borrow().is_active(self.task) => break,
                 _ => {}
             }
@@ -119,7 +119,7 @@ impl Use {
     }
 }
 
-impl Drop for Use {
+impl Drop for AwakeGuard {
     fn drop(&mut self) {
         self.sleepers.book.borrow_mut().end_use(self.task, self.purpose, Instant::now());
         // Nothing else removes those that have given up while the daemon is away.

@@ -1,12 +1,12 @@
 //! The state that all connections of the process `discod links` share. A single thread serves all connections.
 
 use super::{
-    connection_slots::Places,
-    dns::{answers::Answers, resolver::Resolver},
-    hand_over::Succession,
-    messages::Setting,
-    sleepers::Sleepers,
-    statistics::Facts,
+    connection_slots::ConnectionSlots,
+    dns::{answers::DnsResponder, resolver::Resolver},
+    hand_over::ProcessHandOver,
+    messages::LinksSettings,
+    sleepers::SleepableTasks,
+    statistics::ProxyStatistics,
     switch::Switch,
     transport::{buffers::Buffers, carrier::Carrier, keys::Keys},
 };
@@ -44,29 +44,29 @@ pub(super) const TABLES_DIFFER: Duration = Duration::from_secs(2);
 /// An idle carrier, and the time at which it became idle.
 type Kept = (Rc<Carrier>, Instant);
 
-pub(super) struct Shared {
-    pub setting: RefCell<Rc<Setting>>,
+pub(super) struct LinksState {
+    pub setting: RefCell<Rc<LinksSettings>>,
     /// The runner's socket.
     pub runner: PathBuf,
     changed: Sender<()>,
     pub buffers: RefCell<Buffers>,
     pub keys: Keys,
-    pub succession: Succession,
+    pub succession: ProcessHandOver,
     pub executor: LocalExecutor<'static>,
-    pub facts: RefCell<Facts>,
+    pub facts: RefCell<ProxyStatistics>,
     /// The public ports that are open, each with its address and the async task that holds its socket.
     pub published: RefCell<BTreeMap<PublishedPort, (IpAddr, Task<()>)>>,
     /// The same for `LinkTable::published_6`.
     pub published_6: RefCell<BTreeMap<PublishedPort, (IpAddr, Task<()>)>>,
     pub ports_in_use: RefCell<Vec<PortInUse>>,
-    pub places: Places,
+    pub places: ConnectionSlots,
     pub switch: Switch,
-    pub sleepers: Rc<Sleepers>,
+    pub sleepers: Rc<SleepableTasks>,
     /// Why each public port could not be opened, and since when.
     pub closed_ports: RefCell<BTreeMap<String, Instant>>,
     /// Wakes `limits::serve`.
     pub look_at_limits: RefCell<Option<Sender<()>>>,
-    pub answers: RefCell<Answers>,
+    pub answers: RefCell<DnsResponder>,
     pub resolver: Resolver,
     /// Which task of a service the next connection tries first. See `entry::in_order`.
     pub turn: Cell<usize>,
@@ -76,25 +76,25 @@ pub(super) struct Shared {
     offered: RefCell<BTreeMap<NodeId, Instant>>,
 }
 
-impl Shared {
+impl LinksState {
     /// `changed`: gets a message when the listeners may have to change.
-    pub(super) fn new(setting: Setting, folder: &Path, runner: PathBuf, changed: Sender<()>) -> Shared {
+    pub(super) fn new(setting: LinksSettings, folder: &Path, runner: PathBuf, changed: Sender<()>) -> LinksState {
         let setting = Rc::new(setting);
-        Shared {
+        LinksState {
             setting: RefCell::new(setting.clone()),
             runner,
             changed,
             buffers: RefCell::default(),
             keys: Keys::new(folder),
-            succession: Succession::default(),
+            succession: ProcessHandOver::default(),
             executor: LocalExecutor::new(),
             facts: RefCell::default(),
             published: RefCell::default(),
             published_6: RefCell::default(),
             ports_in_use: RefCell::default(),
-            places: Places::of_this_machine(),
+            places: ConnectionSlots::of_this_machine(),
             switch: Switch::new(setting),
-            sleepers: Sleepers::new(),
+            sleepers: SleepableTasks::new(),
             closed_ports: RefCell::default(),
             look_at_limits: RefCell::default(),
             answers: RefCell::default(),
@@ -115,7 +115,7 @@ impl Shared {
     /// Installs a new table. Immediately closes the public ports that are no longer in the table, because the runner may be waiting for
     /// such a port to become free before it starts a task. This cannot be left to the loop that updates the listeners: that loop may be
     /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
-    pub(super) fn follow(&self, setting: Setting) {
+    pub(super) fn follow(&self, setting: LinksSettings) {
         if setting.table.is_empty() {
             // A node whose offered carrier is closed offers a new one, which a successor gets.
             self.kept.take();
@@ -139,7 +139,7 @@ impl Shared {
         let _ = self.look_at_limits.borrow().as_ref().map(|look| look.try_send(()));
     }
 
-    pub(super) fn setting(&self) -> Rc<Setting> {
+    pub(super) fn setting(&self) -> Rc<LinksSettings> {
         self.setting.borrow().clone()
     }
 

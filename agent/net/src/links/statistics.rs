@@ -1,11 +1,11 @@
 //! Connection statistics that the process `discod links` keeps for each link from one service to another. `disco link why` shows them.
 
-use super::{messages::Setting, transport::lanes::Failure};
+use super::{messages::LinksSettings, transport::lanes::LaneError};
 use disco_model::{
     base::ids::NodeId,
     network::{
-        switch::Traffic,
-        table::{Address, Member},
+        switch::ConnectionCounts,
+        table::{Ipv4Address, NetworkService},
     },
 };
 use minicbor::{Decode, Encode};
@@ -19,7 +19,7 @@ const REASON_BYTES_MAX: usize = 200;
 
 /// What one node knows about the connections from one service to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct LinkFacts {
+pub struct LinkStatistics {
     /// `service` is the full name of the calling service, and `target` is the full name of the called service. `service` is empty for
     /// visitors of a public port.
     #[n(0)]
@@ -59,9 +59,9 @@ struct Counts {
 
 /// What the proxy has seen. Only allowed pairs have an entry, so the number of entries is limited.
 #[derive(Default)]
-pub(super) struct Facts(BTreeMap<(String, String), Counts>);
+pub(super) struct ProxyStatistics(BTreeMap<(String, String), Counts>);
 
-impl Facts {
+impl ProxyStatistics {
     fn of(&mut self, service: &str, target: &str) -> &mut Counts {
         self.0.entry((service.to_owned(), target.to_owned())).or_default()
     }
@@ -92,8 +92,13 @@ impl Facts {
 
     /// The facts about each link in the table, even if it was never used. Two members of a network are listed once one has called the other.
     /// `failure_of`: why no lane leads to a node.
-    pub(super) fn list(&self, setting: &Setting, traffic: &[Traffic], failure_of: impl Fn(NodeId) -> Option<Failure>) -> Vec<LinkFacts> {
-        let (table, mut all) = (&setting.table, Facts(self.0.clone()));
+    pub(super) fn list(
+        &self,
+        setting: &LinksSettings,
+        traffic: &[ConnectionCounts],
+        failure_of: impl Fn(NodeId) -> Option<LaneError>,
+    ) -> Vec<LinkStatistics> {
+        let (table, mut all) = (&setting.table, ProxyStatistics(self.0.clone()));
         let members = || table.network.iter().flat_map(|network| &network.members);
         let here = || members().filter(|(_, member)| member.seats.iter().any(|seat| seat.node == setting.node));
         let links = table.links.iter().map(|link| (link.service.as_str(), &link.target));
@@ -117,7 +122,7 @@ impl Facts {
         }
         let endpoints = |target: &str| table.targets.get(target).into_iter().flat_map(|target| &target.endpoints);
         let ago = |at: Instant| at.elapsed().min(Duration::from_secs(u32::MAX.into())).as_millis() as u64;
-        let facts = |((service, target), counts): ((String, String), Counts)| LinkFacts {
+        let facts = |((service, target), counts): ((String, String), Counts)| LinkStatistics {
             open: counts.open,
             opened: counts.opened,
             failed: counts.failed,
@@ -132,7 +137,7 @@ impl Facts {
     }
 }
 
-fn owner<'a>(mut members: impl Iterator<Item = (&'a String, &'a Member)>, address: Address) -> Option<&'a str> {
+fn owner<'a>(mut members: impl Iterator<Item = (&'a String, &'a NetworkService)>, address: Ipv4Address) -> Option<&'a str> {
     members.find(|(_, member)| member.blocks.contains(&address.block())).map(|(name, _)| name.as_str())
 }
 
@@ -144,7 +149,7 @@ impl Counts {
     }
 
     /// Adds what the switch has seen. A link fails only if it does so on each way that it has used.
-    fn add(&mut self, traffic: &Traffic, target: &str) {
+    fn add(&mut self, traffic: &ConnectionCounts, target: &str) {
         let before = |ms| Instant::now().checked_sub(Duration::from_millis(ms));
         if let Some((port, Some(at))) = traffic.last_refusal.map(|(port, ms)| (port, before(ms))) {
             self.note_failure(&format!("no task of {target} took the connection at port {port}"), at);
@@ -155,7 +160,7 @@ impl Counts {
     }
 
     /// Packets without a lane are lost, so the switch sees no refusal.
-    fn add_lanes(&mut self, target: &str, member: &Member, failure_of: impl Fn(NodeId) -> Option<Failure>) {
+    fn add_lanes(&mut self, target: &str, member: &NetworkService, failure_of: impl Fn(NodeId) -> Option<LaneError>) {
         let takers = member.seats.iter().filter(|seat| member.takers.contains(&seat.address));
         let failed: Vec<_> = takers.filter_map(|seat| Some((seat.task.0, failure_of(seat.node)?))).collect();
         for (task, failure) in &failed {

@@ -2,18 +2,18 @@
 //! `switch_client` keeps it up to date.
 
 use super::{
-    messages::Setting,
+    messages::LinksSettings,
     transport::{
         carrier::within,
-        lanes::{Failure, Lanes},
-        packets::Owners,
+        lanes::{LaneError, Lanes},
+        packets::AddressOwners,
     },
 };
 use crate::lifecycle::runner;
 use async_channel::{Receiver, Sender};
 use disco_model::{
     base::{address_range::AddressRange, ids::NodeId},
-    network::switch::Traffic,
+    network::switch::ConnectionCounts,
     services::runner::{LinkAnswer, LinkRequest},
 };
 use disco_os::descriptor;
@@ -36,8 +36,8 @@ pub(super) const AWAY: Duration = Duration::from_secs(2);
 
 pub(super) struct Switch {
     /// The table that the runner has applied, or that it was away for. At rest, this is the newest one.
-    pub applied: RefCell<Rc<Setting>>,
-    pub owners: RefCell<Owners>,
+    pub applied: RefCell<Rc<LinksSettings>>,
+    pub owners: RefCell<AddressOwners>,
     /// Whether the runner has taken an order, or cannot.
     pub is_settled: Cell<bool>,
     /// Why the runner has refused the switch or the newest order.
@@ -46,7 +46,7 @@ pub(super) struct Switch {
     /// The switch's `nf_conntrack_count`. `None`: there is no switch.
     pub tracked: RefCell<Option<File>>,
     pub lanes: RefCell<BTreeMap<NodeId, Lanes>>,
-    pub held: RefCell<Vec<Held>>,
+    pub held: RefCell<Vec<HeldPacket>>,
     /// See `SwitchOrder::nodes`.
     pub nodes: RefCell<Vec<AddressRange>>,
     /// The buffer of all lanes. Empty at rest.
@@ -58,7 +58,7 @@ pub(super) struct Switch {
 }
 
 /// A packet with an address that the next table may explain.
-pub(super) struct Held {
+pub(super) struct HeldPacket {
     /// `None`: it leaves this node, and has its length in front.
     pub sender: Option<NodeId>,
     pub bytes: Vec<u8>,
@@ -66,7 +66,7 @@ pub(super) struct Held {
 }
 
 impl Switch {
-    pub(super) fn new(setting: Rc<Setting>) -> Switch {
+    pub(super) fn new(setting: Rc<LinksSettings>) -> Switch {
         Switch {
             applied: RefCell::new(setting),
             owners: RefCell::default(),
@@ -84,7 +84,7 @@ impl Switch {
         }
     }
 
-    pub(super) fn applied(&self) -> Rc<Setting> {
+    pub(super) fn applied(&self) -> Rc<LinksSettings> {
         self.applied.borrow().clone()
     }
 
@@ -92,7 +92,7 @@ impl Switch {
         self.tun.borrow().is_some()
     }
 
-    pub(super) fn failure_of(&self, node: NodeId) -> Option<Failure> {
+    pub(super) fn failure_of(&self, node: NodeId) -> Option<LaneError> {
         self.lanes.borrow().get(&node)?.failure.clone()
     }
 
@@ -108,7 +108,7 @@ impl Switch {
     }
 
     /// Empty if there is no switch, or the runner is away.
-    pub(super) async fn traffic(&self, runner: &Path) -> Vec<Traffic> {
+    pub(super) async fn traffic(&self, runner: &Path) -> Vec<ConnectionCounts> {
         if self.tracked.borrow().is_none() {
             return Vec::new();
         }

@@ -5,7 +5,7 @@
 use super::{
     name_server,
     proxy::{entry, listeners::accept_one, routing},
-    state::Shared,
+    state::LinksState,
     switch::AWAY,
     switch_order,
     transport::carrier::resolve,
@@ -14,7 +14,7 @@ use crate::lifecycle::runner;
 use async_io::Timer;
 use disco_model::{
     base::address_range::AddressRange,
-    network::{switch::SwitchOrder, table::Address},
+    network::{switch::SwitchOrder, table::Ipv4Address},
     services::runner::{LinkAnswer, LinkRequest},
 };
 use disco_os::{descriptor, frame};
@@ -39,7 +39,7 @@ const AGAIN_MAX: Duration = Duration::from_secs(5);
 const NAMES_AGAIN: Duration = Duration::from_secs(60);
 
 struct Client {
-    shared: Rc<Shared>,
+    shared: Rc<LinksState>,
     /// The async tasks that serve the descriptors.
     serving: Vec<Task<()>>,
     /// `None`: until the next change.
@@ -49,7 +49,7 @@ struct Client {
 }
 
 /// Runs for ever.
-pub(super) async fn run(shared: Rc<Shared>) {
+pub(super) async fn run(shared: Rc<LinksState>) {
     let (switch, mut client) = (&shared.switch, Client { shared: shared.clone(), serving: Vec::new(), pause: None, hosts: None });
     loop {
         until_changed(&shared, client.pause).await;
@@ -67,11 +67,11 @@ pub(super) async fn run(shared: Rc<Shared>) {
     }
 }
 
-fn own_address(shared: &Shared) -> Option<Address> {
+fn own_address(shared: &LinksState) -> Option<Ipv4Address> {
     shared.setting().table.network.as_ref().map(|network| network.own)
 }
 
-async fn until_changed(shared: &Shared, at_most: Option<Duration>) {
+async fn until_changed(shared: &LinksState, at_most: Option<Duration>) {
     let late = async {
         at_most.map_or_else(Timer::never, Timer::after).await;
     };
@@ -79,7 +79,7 @@ async fn until_changed(shared: &Shared, at_most: Option<Duration>) {
 }
 
 /// Waits for the runner's answer. If that takes long, new tables are used without it.
-async fn patiently<T>(shared: &Rc<Shared>, answer: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn patiently<T>(shared: &Rc<LinksState>, answer: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let meanwhile = async {
         while own_address(shared).is_some() {
             Timer::after(AWAY).await;
@@ -108,7 +108,7 @@ impl Client {
     }
 
     /// Returns when the connection ends, or this node's address is no longer `own`.
-    async fn talk(&mut self, own: Address) -> io::Result<()> {
+    async fn talk(&mut self, own: Ipv4Address) -> io::Result<()> {
         let shared = self.shared.clone();
         let request = LinkRequest::Switch { own, host: shared.setting().host.clone() };
         match patiently(&shared, runner::send(&shared.runner, request)).await? {
@@ -140,7 +140,7 @@ impl Client {
         Ok(())
     }
 
-    async fn give_orders(&mut self, mut stream: &Async<UnixStream>, own: Address) -> io::Result<()> {
+    async fn give_orders(&mut self, mut stream: &Async<UnixStream>, own: Ipv4Address) -> io::Result<()> {
         let shared = self.shared.clone();
         // Keep only the digest of the applied order, which is as large as the table.
         let (switch, mut applied) = (&shared.switch, None::<Digest>);
@@ -186,7 +186,7 @@ impl Client {
 }
 
 /// Keeps `Switch::nodes` up to date. No order waits for a name server.
-async fn look_up_nodes(shared: Rc<Shared>, hosts: Vec<String>) {
+async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
     loop {
         let mut nodes = Vec::new();
         for host in &hosts {
@@ -205,7 +205,7 @@ async fn look_up_nodes(shared: Rc<Shared>, hosts: Vec<String>) {
 }
 
 /// Accepts the connections of containers to services that packets cannot reach.
-async fn accept_proxied(shared: Rc<Shared>, listener: Async<TcpListener>) {
+async fn accept_proxied(shared: Rc<LinksState>, listener: Async<TcpListener>) {
     loop {
         let caller = accept_one(&listener).await;
         if let (Ok(SocketAddr::V4(from)), Ok(to)) = (caller.get_ref().peer_addr(), sockopt::ip_original_dst(&caller)) {

@@ -1,19 +1,19 @@
 //! Decides what the switch must do, from the leader's table and from what only this node knows.
 
-use super::messages::Setting;
+use super::messages::LinksSettings;
 use disco_model::{
     base::ids::NodeId,
     network::{
         link::PublishedPort,
         switch::{EVERY_PORT, ForwardedPort, SwitchOrder},
-        table::{Address, Member, Port},
+        table::{Ipv4Address, NetworkService, ServicePort},
     },
 };
 use std::{collections::BTreeSet, net::IpAddr};
 
 /// `bound`: the public ports that this process holds, with their addresses. `has_failed`: whether no lane to a node lives or opens.
 pub(super) fn order<'a>(
-    setting: &Setting,
+    setting: &LinksSettings,
     has_tun: bool,
     bound: impl Iterator<Item = (&'a PublishedPort, IpAddr)>,
     has_failed: impl Fn(NodeId) -> bool,
@@ -21,7 +21,7 @@ pub(super) fn order<'a>(
     let mut table = setting.table.network.clone()?;
     let is_gone = |node| table.peers.get(&node).is_some_and(|peer| peer.is_lost) && has_failed(node);
     // A routed task of a proxied service may sleep. Its packets would then be dropped, so the proxy must see all of them.
-    let sleeps = |name: &str| setting.table.network.iter().flat_map(|table| table.members.get(name)).any(Member::may_sleep);
+    let sleeps = |name: &str| setting.table.network.iter().flat_map(|table| table.members.get(name)).any(NetworkService::may_sleep);
     for member in table.members.values_mut() {
         for gone in member.seats.extract_if(.., |seat| is_gone(seat.node)) {
             member.takers.retain(|taker| *taker != gone.address);
@@ -37,10 +37,10 @@ pub(super) fn order<'a>(
         let at = match at {
             IpAddr::V4(at) => at.into(),
             // This socket holds the port at the IPv4 addresses too.
-            IpAddr::V6(at) if at.is_unspecified() => Address(0),
+            IpAddr::V6(at) if at.is_unspecified() => Ipv4Address(0),
             IpAddr::V6(_) => return None,
         };
-        Some(ForwardedPort { at, public: Port { number: port.public, udp: port.udp }, target: port.target.clone(), port: port.port })
+        Some(ForwardedPort { at, public: ServicePort { number: port.public, udp: port.udp }, target: port.target.clone(), port: port.port })
     });
     let closed_ports = setting.table.closed_ports.clone();
     Some(SwitchOrder { node: setting.node, proxied, forwarded: forwarded.collect(), table, closed_ports, nodes: Vec::new() })
@@ -51,22 +51,31 @@ mod tests {
     use super::*;
     use disco_model::network::{
         link::LinkTable,
-        table::{NetworkTable, Peer, Seat},
+        table::{NetworkPeer, NetworkTable, TaskAddress},
     };
 
     #[test]
     fn the_order_leaves_out_what_packets_cannot_reach() {
-        let seats = [2, 3, 4].map(|node| Seat { node: NodeId(node.into()), address: Address(node), is_direct: true, ..Seat::default() });
-        let web = Member { seats: seats.into(), takers: [2, 3, 4].map(Address).into(), ..Member::default() };
-        let peers = [2, 3, 4].map(|node| (NodeId(node), Peer { is_lost: node < 4, ..Peer::default() })).into();
-        let network = Some(NetworkTable { own: Address(1), peers, members: [("web".into(), web)].into() });
-        let setting = Setting { node: NodeId(1), host: String::new(), table: LinkTable { network, ..LinkTable::default() } };
+        let seats = [2, 3, 4].map(|node| TaskAddress {
+            node: NodeId(node.into()),
+            address: Ipv4Address(node),
+            is_direct: true,
+            ..TaskAddress::default()
+        });
+        let web = NetworkService { seats: seats.into(), takers: [2, 3, 4].map(Ipv4Address).into(), ..NetworkService::default() };
+        let peers = [2, 3, 4].map(|node| (NodeId(node), NetworkPeer { is_lost: node < 4, ..NetworkPeer::default() })).into();
+        let network = Some(NetworkTable { own: Ipv4Address(1), peers, members: [("web".into(), web)].into() });
+        let setting = LinksSettings { node: NodeId(1), host: String::new(), table: LinkTable { network, ..LinkTable::default() } };
         let port = PublishedPort { public: 53, target: "web".into(), port: 53, udp: true, at: None };
         let bound = ["0.0.0.9", "::1"].map(|at| (&port, at.parse().expect("an address")));
         let [routed, proxied] = [true, false].map(|tun| order(&setting, tun, bound.into_iter(), |node| node.0 > 2).expect("a network"));
         let web = &routed.table.members["web"];
-        assert_eq!((web.seats.len(), &web.takers[..]), (2, &[Address(2), Address(4)][..]), "only node 3 is both lost and out of reach");
-        assert_eq!((Vec::from_iter(routed.forwarded.iter().map(|port| port.at)), routed.proxied.len()), (vec![Address(9)], 0));
+        assert_eq!(
+            (web.seats.len(), &web.takers[..]),
+            (2, &[Ipv4Address(2), Ipv4Address(4)][..]),
+            "only node 3 is both lost and out of reach"
+        );
+        assert_eq!((Vec::from_iter(routed.forwarded.iter().map(|port| port.at)), routed.proxied.len()), (vec![Ipv4Address(9)], 0));
         assert!(proxied.forwarded.is_empty() && proxied.proxied.contains_key("web"));
         assert!(proxied.table.members["web"].seats.iter().all(|seat| !seat.is_direct));
     }

@@ -1,27 +1,27 @@
 //! Retires `discod links` and `discod ingress` of the release f15b0fb3, with the few messages that they know.
 
-use super::Residents;
+use super::ResidentProcesses;
 use crate::{
     ingress,
-    ingress::Seen,
-    lifecycle::{About, Place, ask, receive_listeners, runner},
+    ingress::ReceivedSockets,
+    lifecycle::{ProcessInfo, ProcessSetup, ask, receive_listeners, runner},
     links,
-    links::{Visit, within},
+    links::{UpstreamRequest, within},
 };
 use disco_model::{
     network::{
         ingress::IngressTable,
-        link::{Endpoint, LinkTable, Target},
+        link::{LinkDestination, LinkTable, TaskEndpoint},
     },
     services::{
-        runner::{LinkAnswer, LinkRequest, Resident},
+        runner::{LinkAnswer, LinkRequest, ResidentProcess},
         service::USER_INGRESS,
         task::TaskNumber,
     },
 };
 use disco_os::{
     descriptor, frame, helpers,
-    resident::{self, compat::Inspected},
+    resident::{self, compat::InspectedProcess},
     syscall,
 };
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
@@ -42,21 +42,21 @@ const ERRANDS_BEGUN: Duration = Duration::from_millis(500);
 const STEPS_BACK_WITHIN: Duration = Duration::from_secs(1);
 
 /// Such a process closes the connection if it gets an unknown message.
-pub(super) async fn about(role: Resident, socket: &Path) -> io::Result<About> {
+pub(super) async fn about(role: ResidentProcess, socket: &Path) -> io::Result<ProcessInfo> {
     let stream = resident::connect(socket).await?;
     let pid = match role {
-        Resident::Ingress => resident::compat::who_answers(&stream, &ingress::Message::Look).await?,
+        ResidentProcess::Ingress => resident::compat::who_answers(&stream, &ingress::Message::Look).await?,
         _ => resident::compat::who_answers(&stream, &links::Message::Facts).await?,
     };
-    Ok(About { pid, program: String::new(), is_ready: true })
+    Ok(ProcessInfo { pid, program: String::new(), is_ready: true })
 }
 
-fn inspect(pid: u32) -> io::Result<Inspected> {
-    Inspected::open(pid, &[syscall::effective_uid(), USER_INGRESS])
+fn inspect(pid: u32) -> io::Result<InspectedProcess> {
+    InspectedProcess::open(pid, &[syscall::effective_uid(), USER_INGRESS])
 }
 
 /// Takes duplicates of the process's listening sockets. `None`: the kernel does not allow it.
-pub(super) async fn listeners(place: &Place, pid: u32) -> Option<Vec<TcpListener>> {
+pub(super) async fn listeners(place: &ProcessSetup, pid: u32) -> Option<Vec<TcpListener>> {
     let taken = async {
         if !place.is_service {
             return Ok(helpers::unblock(move || inspect(pid)?.listeners()).await?.into_iter().map(TcpListener::from).collect());
@@ -72,7 +72,7 @@ pub(super) async fn listeners(place: &Place, pid: u32) -> Option<Vec<TcpListener
         .ok()
 }
 
-async fn tcp_sockets(place: &Place, pid: u32) -> io::Result<usize> {
+async fn tcp_sockets(place: &ProcessSetup, pid: u32) -> io::Result<usize> {
     if !place.is_service {
         return helpers::unblock(move || Ok(inspect(pid)?.tcp_sockets()?.len())).await;
     }
@@ -84,7 +84,7 @@ async fn tcp_sockets(place: &Place, pid: u32) -> io::Result<usize> {
 
 /// An empty table would close the ports and let the process exit, but it would also answer the next request on an open connection with 404.
 /// So the process gets that table only when it has no connection left.
-pub(super) async fn retire_ingress(place: &Place, to: &Async<UnixStream>, seen: &Seen, pid: u32) -> io::Result<()> {
+pub(super) async fn retire_ingress(place: &ProcessSetup, to: &Async<UnixStream>, seen: &ReceivedSockets, pid: u32) -> io::Result<()> {
     for (secure, address) in ports(seen) {
         close_port(to, secure, address).await?;
     }
@@ -94,7 +94,7 @@ pub(super) async fn retire_ingress(place: &Place, to: &Async<UnixStream>, seen: 
     Ok(())
 }
 
-fn ports(seen: &Seen) -> impl Iterator<Item = (bool, SocketAddr)> + use<> {
+fn ports(seen: &ReceivedSockets) -> impl Iterator<Item = (bool, SocketAddr)> + use<> {
     let parse = |secure, address: &Option<String>| Some((secure, address.as_ref()?.parse().ok()?));
     [parse(false, &seen.http), parse(true, &seen.https)].into_iter().flatten()
 }
@@ -114,7 +114,12 @@ async fn close_port(to: &Async<UnixStream>, secure: bool, address: SocketAddr) -
 }
 
 /// Closes each port in `from` and opens it for `to`, as fast as possible.
-pub(super) async fn move_ports(place: &Place, from: &Async<UnixStream>, to: &Async<UnixStream>, seen: &Seen) -> io::Result<()> {
+pub(super) async fn move_ports(
+    place: &ProcessSetup,
+    from: &Async<UnixStream>,
+    to: &Async<UnixStream>,
+    seen: &ReceivedSockets,
+) -> io::Result<()> {
     for (secure, address) in ports(seen) {
         close_port(from, secure, address).await?;
         let socket = loop {
@@ -130,43 +135,43 @@ pub(super) async fn move_ports(place: &Place, from: &Async<UnixStream>, to: &Asy
 
 /// A node that accepts no connections offers a new carrier only when its last one was used, and that one is in the retired `discod links`.
 /// So let that process ask each node for a task that does not exist. The next offer then reaches the current process.
-pub(super) async fn use_up_carriers(place: &Place, socket: &Path, table: &LinkTable) -> io::Result<()> {
+pub(super) async fn use_up_carriers(place: &ProcessSetup, socket: &Path, table: &LinkTable) -> io::Result<()> {
     let called = table.targets.values().flat_map(|target| &target.endpoints).map(|endpoint| endpoint.node);
     let nodes: BTreeSet<_> = called.chain(table.connects.iter().copied()).filter(|node| *node != place.node).collect();
     let mut errands = links::without_duties(table);
     for node in nodes {
         let ports = BTreeMap::from([(0, 0)]);
-        let endpoints = vec![Endpoint { task: TaskNumber(0), node, address: String::new(), ports, own_network: false, routed: None }];
+        let endpoints = vec![TaskEndpoint { task: TaskNumber(0), node, address: String::new(), ports, own_network: false, routed: None }];
         // No service has such a name.
         let name = format!(" {node}");
-        errands.targets.insert(name.clone(), Target { endpoints, public_ports: vec![0], ..Target::default() });
+        errands.targets.insert(name.clone(), LinkDestination { endpoints, public_ports: vec![0], ..LinkDestination::default() });
         errands.ingress.push(name);
     }
     let (to, names) = (resident::connect(socket).await?, errands.ingress.clone());
     links::give_table(place, &to, errands).await?;
     frame::send(&mut &to, &links::Message::Visits).await?;
     for target in names {
-        descriptor::send_with(&to, UnixStream::pair()?.0, &frame::framed(&Visit { target, port: 0, wanted: None })?).await?;
+        descriptor::send_with(&to, UnixStream::pair()?.0, &frame::framed(&UpstreamRequest { target, port: 0, wanted: None })?).await?;
     }
     async_io::Timer::after(ERRANDS_BEGUN).await;
     links::give_table(place, &resident::connect(socket).await?, links::without_duties(table)).await
 }
 
-impl Residents {
+impl ResidentProcesses {
     /// Call this before the daemon changes to a program that knows the log commands up to `kinds_known`. A daemon of that release finds only
     /// the `discod links` at the usual socket. If that is a predecessor, it becomes the current process again.
     ///
     /// # Errors
     /// A process does not answer.
     pub async fn prepare_for(&self, kinds_known: u32) -> io::Result<()> {
-        let (place, home) = (self.place(), self.place().home(Resident::Links));
+        let (place, home) = (self.place(), self.place().home(ResidentProcess::Links));
         let Some(table) = self.links.keeper.table().filter(|_| kinds_known <= KINDS_KNOWN) else { return Ok(()) };
         home.predecessors()?;
         let Some(socket) = resident::compat::stand_in(&home) else { return Ok(()) };
-        let (pid, newer) = (super::about(Resident::Links, &socket).await?.pid, resident::connect(&socket).await?);
+        let (pid, newer) = (super::about(ResidentProcess::Links, &socket).await?.pid, resident::connect(&socket).await?);
         resident::compat::demote(&home, pid)?;
         let step_back = async {
-            let older = place.connect(Resident::Links).await?;
+            let older = place.connect(ResidentProcess::Links).await?;
             links::give_table(place, &older, (*table).clone()).await?;
             self.lead_visitors_to_current_links().await;
             async_io::Timer::after(STEPS_BACK_WITHIN / 4).await;
@@ -175,7 +180,7 @@ impl Residents {
         let stepped = within(STEPS_BACK_WITHIN, step_back).await;
         // The older process cannot be given sockets. It opens the public ports when these are closed.
         links::give_table(place, &newer, links::without_duties(&table)).await?;
-        let closed = within(STEPS_BACK_WITHIN, ask::<Vec<links::LinkFacts>>(&newer, &links::Message::Facts)).await;
+        let closed = within(STEPS_BACK_WITHIN, ask::<Vec<links::LinkStatistics>>(&newer, &links::Message::Facts)).await;
         self.links.keeper.follow_successor();
         stepped.and(closed.map(drop))
     }

@@ -10,15 +10,15 @@ mod compat;
 
 use crate::{
     ingress,
-    ingress::{Ingress, Seen},
-    lifecycle::{About, Place, Question, ask, receive_listeners},
+    ingress::{Ingress, ReceivedSockets},
+    lifecycle::{ProcessInfo, ProcessQuery, ProcessSetup, ask, receive_listeners},
     links,
     links::{Links, within},
 };
-use disco_model::services::runner::{OldProcess, Resident, WhyOld};
+use disco_model::services::runner::{OldProcess, OldProcessCause, ResidentProcess};
 use disco_os::{
     descriptor, frame,
-    resident::{self, Home, Rank},
+    resident::{self, ProcessFiles, ProcessRole},
 };
 use smol::Async;
 use std::{
@@ -39,7 +39,7 @@ const ACCEPTED: Duration = Duration::from_millis(250);
 const AGAIN: Duration = Duration::from_secs(60);
 
 /// The processes `discod links` and `discod ingress` of one node.
-pub struct Residents {
+pub struct ResidentProcesses {
     pub(super) links: Links,
     pub(super) ingress: Ingress,
     /// The predecessors of `discod links` that this daemon has retired.
@@ -49,24 +49,24 @@ pub struct Residents {
 }
 
 struct Failure {
-    role: Resident,
+    role: ResidentProcess,
     program: String,
     why: String,
     at: Instant,
 }
 
-impl Residents {
-    pub fn new(links: Links, ingress: Ingress) -> Residents {
-        Residents { links, ingress, retired: Vec::new(), failures: Vec::new() }
+impl ResidentProcesses {
+    pub fn new(links: Links, ingress: Ingress) -> ResidentProcesses {
+        ResidentProcesses { links, ingress, retired: Vec::new(), failures: Vec::new() }
     }
 
-    pub(super) fn place(&self) -> &Place {
+    pub(super) fn place(&self) -> &ProcessSetup {
         &self.links.keeper.place
     }
 
     /// Whether one of the processes runs.
     pub async fn exist(&self) -> bool {
-        for home in [Resident::Links, Resident::Ingress].map(|role| self.place().home(role)) {
+        for home in [ResidentProcess::Links, ResidentProcess::Ingress].map(|role| self.place().home(role)) {
             for socket in all_sockets(home) {
                 if resident::connect(&socket).await.is_ok() {
                     return true;
@@ -82,24 +82,24 @@ impl Residents {
     /// `available`: the program that a successor would get. `None`: renew nothing now.
     pub async fn tend(&mut self, own: &str, available: Option<&str>) -> Vec<OldProcess> {
         let mut old = Vec::new();
-        for role in [Resident::Ingress, Resident::Links] {
+        for role in [ResidentProcess::Ingress, ResidentProcess::Links] {
             old.extend(self.tend_current(role, own, available).await);
             for socket in self.place().home(role).predecessors().unwrap_or_default() {
                 let tended = within(ANSWERS_WITHIN, self.retire(role, &socket)).await;
                 if let Err(error) = &tended {
                     log::debug!("the predecessor at {} does not answer: {error}", socket.display());
                 }
-                if role == Resident::Links && tended.is_ok() && !self.retired.contains(&socket) {
+                if role == ResidentProcess::Links && tended.is_ok() && !self.retired.contains(&socket) {
                     self.retired.push(socket);
                 }
-                old.push(OldProcess { role, pid: tended.unwrap_or_default(), why: WhyOld::HasConnections });
+                old.push(OldProcess { role, pid: tended.unwrap_or_default(), why: OldProcessCause::HasConnections });
             }
         }
-        self.retired.retain(|socket| socket.exists() && *socket != self.links.keeper.place.home(Resident::Links).current());
+        self.retired.retain(|socket| socket.exists() && *socket != self.links.keeper.place.home(ResidentProcess::Links).current());
         old
     }
 
-    async fn tend_current(&mut self, role: Resident, own: &str, available: Option<&str>) -> Option<OldProcess> {
+    async fn tend_current(&mut self, role: ResidentProcess, own: &str, available: Option<&str>) -> Option<OldProcess> {
         let home = self.place().home(role);
         let current = match about(role, &home.current()).await {
             Ok(current) => current,
@@ -108,7 +108,7 @@ impl Residents {
                 dismiss_successor(home, None).await;
                 return None;
             }
-            Err(error) => return Some(OldProcess { role, pid: 0, why: WhyOld::Failed(error.to_string()) }),
+            Err(error) => return Some(OldProcess { role, pid: 0, why: OldProcessCause::Failed(error.to_string()) }),
         };
         // Never go from the daemon's program to another one: the runner may be the one that is behind.
         let wanted = available.filter(|program| ![own, *program].contains(&current.program.as_str()));
@@ -117,15 +117,15 @@ impl Residents {
         let old = |why| (current.program != own).then_some(OldProcess { role, pid: current.pid, why });
         // A successor must not get a program that is as old, as on a node whose runner is behind.
         let Some(wanted) = wanted.filter(|program| *program == own) else {
-            return old(if available.is_some() { WhyOld::FollowsRunner } else { WhyOld::Pending });
+            return old(if available.is_some() { OldProcessCause::FollowsRunner } else { OldProcessCause::Pending });
         };
         self.failures.retain(|failure| failure.program == wanted && failure.at.elapsed() < AGAIN);
         if let Some(failure) = self.failures.iter().find(|failure| failure.role == role) {
-            return old(WhyOld::Failed(failure.why.clone()));
+            return old(OldProcessCause::Failed(failure.why.clone()));
         }
         match self.is_needed(role) {
-            None => return old(WhyOld::Pending),
-            Some(false) => return old(WhyOld::HasConnections),
+            None => return old(OldProcessCause::Pending),
+            Some(false) => return old(OldProcessCause::HasConnections),
             Some(true) => {}
         }
         let Err(error) = Box::pin(self.renew(role, &current)).await else {
@@ -135,20 +135,20 @@ impl Residents {
         log::error!("`discod {}` keeps its program: {error}", role.name());
         dismiss_successor(self.place().home(role), None).await;
         self.failures.push(Failure { role, program: wanted.to_owned(), why: error.to_string(), at: Instant::now() });
-        old(WhyOld::Failed(error.to_string()))
+        old(OldProcessCause::Failed(error.to_string()))
     }
 
     /// `None`: the daemon has no table yet.
-    fn is_needed(&self, role: Resident) -> Option<bool> {
+    fn is_needed(&self, role: ResidentProcess) -> Option<bool> {
         match role {
-            Resident::Ingress => self.ingress.keeper.table().map(|table| !table.routes.is_empty()),
+            ResidentProcess::Ingress => self.ingress.keeper.table().map(|table| !table.routes.is_empty()),
             _ => self.links.keeper.table().map(|table| !table.is_empty()),
         }
     }
 
-    async fn renew(&self, role: Resident, current: &About) -> io::Result<()> {
+    async fn renew(&self, role: ResidentProcess, current: &ProcessInfo) -> io::Result<()> {
         let (place, home) = (self.place(), self.place().home(role));
-        place.start(role, Rank::Successor).await?;
+        place.start(role, ProcessRole::Successor).await?;
         // The successor must show that it works before it gets sockets at which connections wait.
         about(role, &home.next()).await?;
         let (from, to) = (place.connect(role).await?, resident::connect(&home.next()).await?);
@@ -157,8 +157,8 @@ impl Residents {
             false => Some(within(ANSWERS_WITHIN, listeners(&from)).await?),
         };
         let is_handed_over = listeners.is_some();
-        if role == Resident::Ingress {
-            let seen: Seen = within(ANSWERS_WITHIN, ask(&from, &ingress::Message::Look)).await?;
+        if role == ResidentProcess::Ingress {
+            let seen: ReceivedSockets = within(ANSWERS_WITHIN, ask(&from, &ingress::Message::Look)).await?;
             within(ANSWERS_WITHIN, self.prepare_ingress(&to, &seen, listeners.unwrap_or_default())).await?;
             home.promote(current.pid)?;
             let moved = if is_handed_over { Ok(()) } else { within(ANSWERS_WITHIN, compat::move_ports(place, &from, &to, &seen)).await };
@@ -176,7 +176,7 @@ impl Residents {
         Ok(())
     }
 
-    async fn prepare_ingress(&self, to: &Async<UnixStream>, seen: &Seen, listeners: Vec<TcpListener>) -> io::Result<()> {
+    async fn prepare_ingress(&self, to: &Async<UnixStream>, seen: &ReceivedSockets, listeners: Vec<TcpListener>) -> io::Result<()> {
         self.feed_ingress(to).await?;
         for listener in listeners {
             let address = Some(listener.local_addr()?.to_string());
@@ -184,15 +184,15 @@ impl Residents {
                 ingress::give_listener(to, address == seen.https, listener).await?;
             }
         }
-        ask::<Seen>(to, &ingress::Message::Look).await.map(drop)
+        ask::<ReceivedSockets>(to, &ingress::Message::Look).await.map(drop)
     }
 
     /// Sends the table and a connection to `discod links` to an ingress that its keeper does not talk to.
-    async fn feed_ingress(&self, to: &Async<UnixStream>) -> io::Result<Seen> {
+    async fn feed_ingress(&self, to: &Async<UnixStream>) -> io::Result<ReceivedSockets> {
         if let Some(table) = self.ingress.keeper.table() {
             ingress::give_table(to, (*table).clone()).await?;
         }
-        let seen: Seen = ask(to, &ingress::Message::Look).await?;
+        let seen: ReceivedSockets = ask(to, &ingress::Message::Look).await?;
         if !seen.has_links {
             ingress::give_links(to, links::for_visitors(self.place()).await?).await?;
         }
@@ -207,17 +207,17 @@ impl Residents {
         }
         let table = self.links.keeper.table().ok_or(ErrorKind::NotFound)?;
         links::give_table(self.place(), to, (*table).clone()).await?;
-        while !ask::<About>(to, &Question::About).await?.is_ready {
+        while !ask::<ProcessInfo>(to, &ProcessQuery::About).await?.is_ready {
             async_io::Timer::after(READY_AGAIN).await;
         }
         Ok(())
     }
 
     /// Makes a predecessor stop accepting connections, and gives it what it needs for its open ones. Returns its id.
-    async fn retire(&self, role: Resident, socket: &Path) -> io::Result<u32> {
+    async fn retire(&self, role: ResidentProcess, socket: &Path) -> io::Result<u32> {
         let (process, to) = (about(role, socket).await?, resident::connect(socket).await?);
         let is_unaware = process.program.is_empty();
-        if role == Resident::Ingress {
+        if role == ResidentProcess::Ingress {
             // Requests still arrive on its connections, and they must follow the routes and passwords of today.
             let seen = self.feed_ingress(&to).await?;
             match is_unaware {
@@ -235,7 +235,7 @@ impl Residents {
         async_io::Timer::after(ACCEPTED).await;
         links::give_table(self.place(), &to, links::without_duties(&table)).await?;
         // The answer shows that it has closed its ports. The current process tries at once to open those that it could not take over.
-        ask::<Vec<links::LinkFacts>>(&to, &links::Message::Facts).await?;
+        ask::<Vec<links::LinkStatistics>>(&to, &links::Message::Facts).await?;
         self.links.keeper.follow_successor();
         if is_unaware {
             compat::use_up_carriers(self.place(), socket, &table).await?;
@@ -245,7 +245,7 @@ impl Residents {
 
     /// Gives every ingress a connection to the current `discod links`, because a predecessor refuses visitors.
     pub(super) async fn lead_visitors_to_current_links(&self) {
-        let home = self.place().home(Resident::Ingress);
+        let home = self.place().home(ResidentProcess::Ingress);
         for socket in all_sockets(home) {
             let Ok(to) = resident::connect(&socket).await else { continue };
             let given = async { ingress::give_links(&to, links::for_visitors(self.place()).await?).await };
@@ -257,12 +257,12 @@ impl Residents {
 }
 
 /// The sockets at which processes of this role may listen, whatever their rank.
-fn all_sockets(home: Home<'_>) -> Vec<PathBuf> {
+fn all_sockets(home: ProcessFiles<'_>) -> Vec<PathBuf> {
     home.predecessors().unwrap_or_default().into_iter().chain([home.current(), home.next()]).collect()
 }
 
 /// Makes the successor a predecessor, if there is one and it does not run the program `wanted`.
-async fn dismiss_successor(home: Home<'_>, wanted: Option<&str>) {
+async fn dismiss_successor(home: ProcessFiles<'_>, wanted: Option<&str>) {
     if let Ok(next) = about(home.role, &home.next()).await
         && wanted != Some(next.program.as_str())
     {
@@ -270,9 +270,9 @@ async fn dismiss_successor(home: Home<'_>, wanted: Option<&str>) {
     }
 }
 
-async fn about(role: Resident, socket: &Path) -> io::Result<About> {
+async fn about(role: ResidentProcess, socket: &Path) -> io::Result<ProcessInfo> {
     let asked = async {
-        match ask(&resident::connect(socket).await?, &Question::About).await {
+        match ask(&resident::connect(socket).await?, &ProcessQuery::About).await {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => compat::about(role, socket).await,
             answered => answered,
         }
@@ -281,5 +281,5 @@ async fn about(role: Resident, socket: &Path) -> io::Result<About> {
 }
 
 async fn listeners(from: &Async<UnixStream>) -> io::Result<Vec<TcpListener>> {
-    receive_listeners(from, ask(from, &Question::Listeners).await?).await
+    receive_listeners(from, ask(from, &ProcessQuery::Listeners).await?).await
 }

@@ -4,9 +4,9 @@
 //! as soon as `links.sock` is another file, which would cut its connections. So it keeps this name, and the current process is at
 //! `links.current` meanwhile.
 
-use super::{Home, listens};
+use super::{ProcessFiles, listens};
 use crate::syscall::{self, ProcessHandle};
-use disco_model::services::runner::Resident;
+use disco_model::services::runner::ResidentProcess;
 use rustix::{
     net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg, sockopt},
     process::{PidfdGetfdFlags, pidfd_getfd},
@@ -26,12 +26,12 @@ use std::{
 const STAND_IN: &str = "current";
 
 /// The socket of the current process, if a predecessor of that release has the usual name.
-pub fn stand_in(home: &Home<'_>) -> Option<PathBuf> {
-    (home.role == Resident::Links).then(|| home.file(STAND_IN)).filter(|path| path.exists())
+pub fn stand_in(home: &ProcessFiles<'_>) -> Option<PathBuf> {
+    (home.role == ResidentProcess::Links).then(|| home.file(STAND_IN)).filter(|path| path.exists())
 }
 
 /// The socket of such a predecessor. If it has ended, the current process gets the usual name.
-pub(super) fn predecessor(home: &Home<'_>) -> io::Result<Option<PathBuf>> {
+pub(super) fn predecessor(home: &ProcessFiles<'_>) -> io::Result<Option<PathBuf>> {
     let (Some(stand_in), usual) = (stand_in(home), home.file("sock")) else { return Ok(None) };
     // The successor has ended, or the machine has started again. Then the process at the usual name is the only one.
     if !listens(&stand_in) {
@@ -40,11 +40,11 @@ pub(super) fn predecessor(home: &Home<'_>) -> io::Result<Option<PathBuf>> {
     if listens(&usual) { Ok(Some(usual)) } else { fs::rename(stand_in, usual).map(|()| None) }
 }
 
-/// Like [`Home::promote`], if the current process is a `discod links` of that release.
+/// Like [`ProcessFiles::promote`], if the current process is a `discod links` of that release.
 ///
 /// # Errors
 /// The folder cannot be used.
-pub fn promote_beside(home: &Home<'_>) -> io::Result<()> {
+pub fn promote_beside(home: &ProcessFiles<'_>) -> io::Result<()> {
     fs::rename(home.next(), home.file(STAND_IN))
 }
 
@@ -52,7 +52,7 @@ pub fn promote_beside(home: &Home<'_>) -> io::Result<()> {
 ///
 /// # Errors
 /// The folder cannot be used.
-pub fn demote(home: &Home<'_>, pid: u32) -> io::Result<()> {
+pub fn demote(home: &ProcessFiles<'_>, pid: u32) -> io::Result<()> {
     fs::rename(home.file(STAND_IN), home.file(&format!("{pid}.old")))
 }
 
@@ -79,15 +79,15 @@ pub async fn who_answers(stream: &Async<UnixStream>, question: &impl minicbor::E
 }
 
 /// A process whose sockets this process looks at.
-pub struct Inspected {
+pub struct InspectedProcess {
     pid: u32,
     handle: ProcessHandle,
 }
 
-impl Inspected {
+impl InspectedProcess {
     /// # Errors
     /// The process has ended, or belongs to none of `users`.
-    pub fn open(pid: u32, users: &[u32]) -> io::Result<Inspected> {
+    pub fn open(pid: u32, users: &[u32]) -> io::Result<InspectedProcess> {
         let started = syscall::process_started(pid).ok_or(ErrorKind::NotFound)?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         // The start time shows that the status was read from this process.
@@ -96,7 +96,7 @@ impl Inspected {
         if !ids.split_whitespace().all(|id| id.parse().is_ok_and(|id| users.contains(&id))) {
             return Err(io::Error::new(ErrorKind::PermissionDenied, format!("process {pid} belongs to another user")));
         }
-        Ok(Inspected { pid, handle })
+        Ok(InspectedProcess { pid, handle })
     }
 
     /// The numbers of its TCP sockets, listening or connected.
@@ -149,9 +149,9 @@ mod tests {
         let open = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = open.local_addr().expect("it is bound");
         let _connection = (std::net::TcpStream::connect(address).expect("it listens"), open.accept().expect("a connection waits"));
-        let taken = Inspected::open(pid, &[user]).and_then(|this| this.listeners()).expect("a process may trace itself");
+        let taken = InspectedProcess::open(pid, &[user]).and_then(|this| this.listeners()).expect("a process may trace itself");
         let here = taken.into_iter().filter(|socket| rustix::net::getsockname(socket).is_ok_and(|at| at == address.into()));
         assert_eq!(here.count(), 1);
-        assert!(Inspected::open(pid, &[user + 1]).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied));
+        assert!(InspectedProcess::open(pid, &[user + 1]).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied));
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     socket_path::SocketPath,
     syscall::{self, ChildSetup, prepare_child},
 };
-use disco_model::services::runner::Resident;
+use disco_model::services::runner::ResidentProcess;
 use rustix::{
     fs::Mode,
     net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType},
@@ -94,7 +94,7 @@ fn listens(path: &Path) -> bool {
 }
 
 /// The command that starts a resident process. The caller adds its arguments, and passes it to [`launch`].
-pub fn command(program: &Path, role: Resident, setup: ChildSetup) -> Command {
+pub fn command(program: &Path, role: ResidentProcess, setup: ChildSetup) -> Command {
     let mut command = Command::new(program);
     // The name that `ps` shows.
     command.arg0("discod").arg(role.name()).stdin(Stdio::null()).stdout(Stdio::null());
@@ -106,7 +106,7 @@ pub fn command(program: &Path, role: Resident, setup: ChildSetup) -> Command {
 ///
 /// # Errors
 /// The program fails or hangs.
-pub fn launch(mut command: Command, role: Resident) -> io::Result<()> {
+pub fn launch(mut command: Command, role: ResidentProcess) -> io::Result<()> {
     let mut child = command.spawn()?;
     let process = ProcessRecord::of(child.id())?.map(|record| record.hold()).transpose()?.flatten();
     if process.is_some_and(|process| !process.wait(STARTS_WITHIN).unwrap_or(true)) {
@@ -120,19 +120,19 @@ pub fn launch(mut command: Command, role: Resident) -> io::Result<()> {
 
 /// The files of `discod links` or `discod ingress` in the daemon's data dir.
 #[derive(Clone, Copy, Debug)]
-pub struct Home<'a> {
+pub struct ProcessFiles<'a> {
     pub folder: &'a Path,
-    pub role: Resident,
+    pub role: ResidentProcess,
 }
 
 /// What a new process becomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rank {
+pub enum ProcessRole {
     Current,
     Successor,
 }
 
-impl Home<'_> {
+impl ProcessFiles<'_> {
     fn file(&self, ending: &str) -> PathBuf {
         self.folder.join(format!("{}.{ending}", self.role.name()))
     }
@@ -195,8 +195,8 @@ impl Home<'_> {
     ///
     /// # Errors
     /// The folder cannot be used, or the process does not start.
-    pub fn start(&self, rank: Rank, program: &Path, digest: &str, runner: &Path, daemon: u32) -> io::Result<()> {
-        if self.role == Resident::Runner {
+    pub fn start(&self, rank: ProcessRole, program: &Path, digest: &str, runner: &Path, daemon: u32) -> io::Result<()> {
+        if self.role == ResidentProcess::Runner {
             return Err(io::Error::new(ErrorKind::InvalidInput, "the runner does not live in the data dir"));
         }
         // The daemon has named the folder, and could put another one at that path at any moment. So work only in the one that was checked.
@@ -206,14 +206,14 @@ impl Home<'_> {
         if owner.is_some() && about.uid() != daemon {
             return Err(io::Error::other(format!("{} does not belong to the daemon", self.folder.display())));
         }
-        let home = Home { folder: &checked, role: self.role };
+        let home = ProcessFiles { folder: &checked, role: self.role };
         // Ask this first, because it may give the current socket another name.
         let is_alone = home.predecessors()?.is_empty();
-        let socket = if rank == Rank::Current { home.current() } else { home.next() };
+        let socket = if rank == ProcessRole::Current { home.current() } else { home.next() };
         if listens(&socket) {
             return Ok(());
         }
-        if rank == Rank::Current && is_alone {
+        if rank == ProcessRole::Current && is_alone {
             // This ends a process whose socket was deleted, and a successor that has nobody to succeed. Either may hold the ports.
             remove(&home.file("life"))?;
         }
@@ -221,7 +221,7 @@ impl Home<'_> {
         let setup = ChildSetup { descriptor_3: Some(listen(&socket, owner)?.into()), own_session: false };
         let mut command = command(program, self.role, setup);
         command.stdin(life).arg("--program").arg(digest);
-        if self.role == Resident::Ingress {
+        if self.role == ResidentProcess::Ingress {
             // It changes to a user of its own.
             command.current_dir("/");
         } else {
@@ -234,7 +234,7 @@ impl Home<'_> {
         launch(command, self.role)
     }
 
-    /// Opens the file that [`Life`] watches.
+    /// Opens the file that [`ProcessLifeline`] watches.
     fn life(&self, owner: Option<(u32, u32)>) -> io::Result<File> {
         let path = self.file("life");
         match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
@@ -246,9 +246,9 @@ impl Home<'_> {
     }
 }
 
-/// What a process has got from [`Home::start`].
+/// What a process has got from [`ProcessFiles::start`].
 #[derive(Debug)]
-pub struct Life {
+pub struct ProcessLifeline {
     /// The socket to which the daemon connects.
     pub listener: UnixListener,
     pub permit: Permit,
@@ -267,19 +267,19 @@ impl Permit {
     }
 }
 
-impl Life {
+impl ProcessLifeline {
     /// Takes the inherited descriptors. Call it at the very start.
     ///
     /// # Errors
     /// The process was started in another way.
-    pub fn take(program: String) -> io::Result<Life> {
+    pub fn take(program: String) -> io::Result<ProcessLifeline> {
         // This process may outlive its parent, so it must close the other files that it inherited.
         syscall::close_descriptors_from(4)?;
         let socket = syscall::take_descriptor_3().ok_or_else(|| io::Error::other("this process must be started by the daemon"))?;
         let permit = Permit(io::stdin().as_fd().try_clone_to_owned()?.into());
         // The limit of open files is usually 1024, and each forwarded connection needs two.
         syscall::raise_files_max()?;
-        Ok(Life { listener: socket.into(), permit, program })
+        Ok(ProcessLifeline { listener: socket.into(), permit, program })
     }
 }
 
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn the_sockets_tell_the_ranks_wherever_a_renewal_is_interrupted() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let home = Home { folder: folder.path(), role: Resident::Ingress };
+        let home = ProcessFiles { folder: folder.path(), role: ResidentProcess::Ingress };
         let bind = |path: PathBuf| listen(&path, None).expect("the folder is ours");
         let predecessors = || home.predecessors().expect("the folder is ours");
         let (_first, _second) = (bind(home.current()), bind(home.next()));

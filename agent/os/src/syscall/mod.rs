@@ -231,7 +231,7 @@ pub fn lower_priority(nice: i32) -> io::Result<()> {
 
 /// What [`poll`] waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ready {
+pub enum PollInterest {
     /// There is data to read, or the other end is closed.
     Read,
     /// There is room to write, or the reader has closed its end.
@@ -243,8 +243,8 @@ pub enum Ready {
 ///
 /// # Errors
 /// As poll(2). A signal is not an error: it only ends the wait early.
-pub fn poll<const N: usize>(wanted: [Option<(BorrowedFd<'_>, Ready)>; N], timeout: Duration) -> io::Result<[bool; N]> {
-    let watched = |(fd, ready)| PollFd::from_borrowed_fd(fd, if ready == Ready::Read { PollFlags::IN } else { PollFlags::OUT });
+pub fn poll<const N: usize>(wanted: [Option<(BorrowedFd<'_>, PollInterest)>; N], timeout: Duration) -> io::Result<[bool; N]> {
+    let watched = |(fd, ready)| PollFd::from_borrowed_fd(fd, if ready == PollInterest::Read { PollFlags::IN } else { PollFlags::OUT });
     let mut polled: heapless::Vec<PollFd<'_>, N> = wanted.into_iter().flatten().map(watched).collect();
     let timeout = Timespec::try_from(timeout.max(Duration::from_millis(1))).ok();
     match event::poll(&mut polled, timeout.as_ref()) {

@@ -9,7 +9,7 @@ use super::{
     tags,
 };
 use crate::ProviderError;
-use disco_model::volumes::disk::{Attachment, DiskAnswer, DiskCall, DiskChange};
+use disco_model::volumes::disk::{DiskAnswer, DiskAttachment, DiskCall, DiskChange};
 use sigv4_ec2::{Filter, InstanceState, Volume};
 
 /// The state of a disk whose hardware has failed. EC2 never repairs it (EBS User Guide, "Amazon EBS volume states").
@@ -54,7 +54,7 @@ impl AwsProvider {
         Ok(DiskAnswer::Changed(DiskChange::Created(disk.id)))
     }
 
-    fn attach_disk(&self, id: &str, at: &Attachment) -> Result<DiskAnswer, ProviderError> {
+    fn attach_disk(&self, id: &str, at: &DiskAttachment) -> Result<DiskAnswer, ProviderError> {
         let Some(disk) = self.disks(Filter::new("volume-id", [id]))?.pop() else {
             return Ok(DiskAnswer::Waits(format!("EC2 does not list {id}; if it was deleted, `disco volume restore` restores a copy")));
         };
@@ -70,7 +70,7 @@ impl AwsProvider {
         })
     }
 
-    fn detach_disk(&self, id: &str, at: &Attachment, is_closed: bool) -> Result<DiskAnswer, ProviderError> {
+    fn detach_disk(&self, id: &str, at: &DiskAttachment, is_closed: bool) -> Result<DiskAnswer, ProviderError> {
         let disk = self.disks(Filter::new("volume-id", [id]))?.pop();
         let Some((place, disk)) = disk.and_then(|disk| Some((place_of(&disk)?, disk))) else {
             return Ok(DiskAnswer::Changed(DiskChange::Detached));
@@ -100,8 +100,8 @@ impl AwsProvider {
     }
 }
 
-fn place_of(disk: &Volume) -> Option<Attachment> {
-    disk.attachment.as_ref().map(|found| Attachment { machine: found.instance.clone(), device: found.device.clone() })
+fn place_of(disk: &Volume) -> Option<DiskAttachment> {
+    disk.attachment.as_ref().map(|found| DiskAttachment { machine: found.instance.clone(), device: found.device.clone() })
 }
 
 /// The state of the disk's attachment, or of the disk itself if it is not attached.

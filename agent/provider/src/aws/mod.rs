@@ -18,11 +18,11 @@ pub use error::{is_denied, is_launch, is_too_early, remedy};
 pub(crate) use user_data::of_any_cloud;
 pub use user_data::{section, user_data};
 
-use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, first_operation};
+use super::{Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError, first_operation};
 use disco_model::{
     base::ids::{ClusterId, OperationId},
     cluster::node::PORT,
-    machines::instance::{Attached, InstanceSeen, InstanceState},
+    machines::instance::{AddressLocation, InstanceObservation, InstanceState},
     query::LaunchRequest,
     volumes::disk::{DiskAnswer, DiskCall},
 };
@@ -127,7 +127,7 @@ impl AwsProvider {
         ordinal: u32,
         parameters: &BTreeMap<String, String>,
         user_data: String,
-    ) -> Result<Launched, ProviderError> {
+    ) -> Result<LaunchedInstance, ProviderError> {
         if let Some(found) = self.find(operation)? {
             return launched(operation, &found);
         }
@@ -186,11 +186,11 @@ impl AwsProvider {
     }
 }
 
-fn launched(operation: OperationId, instance: &Instance) -> Result<Launched, ProviderError> {
+fn launched(operation: OperationId, instance: &Instance) -> Result<LaunchedInstance, ProviderError> {
     if instance.state.is_gone() {
         return Err(ProviderError::Terminated { operation: operation.to_string() });
     }
-    Ok(Launched { operation, id: instance.id.clone(), address: address(instance.private_address) })
+    Ok(LaunchedInstance { operation, id: instance.id.clone(), address: address(instance.private_address) })
 }
 
 fn address(ip: Option<std::net::Ipv4Addr>) -> String {
@@ -217,22 +217,22 @@ impl Provider for AwsProvider {
         Capabilities { launches: true, stops: true, attaches: true }
     }
 
-    fn launch_first(&self, first: &FirstLaunch) -> Result<Launched, ProviderError> {
+    fn launch_first(&self, first: &FirstLaunch) -> Result<LaunchedInstance, ProviderError> {
         self.find_or_launch(first_operation(self.cluster), 1, &first.parameters, first.user_data.clone())
     }
 
-    fn launch(&self, request: &LaunchRequest) -> Result<Launched, ProviderError> {
+    fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError> {
         let script = user_data(self.cluster, request)?;
         self.find_or_launch(request.operation, request.ordinal, &request.parameters, script)
     }
 
-    fn describe(&self) -> Result<Vec<InstanceSeen>, ProviderError> {
+    fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
         let found = self.client.describe_instances(&[], &[self.cluster_filter()]).map_err(|e| aws_error("list the instances", e))?;
-        let mut seen: Vec<(Option<u32>, InstanceSeen)> = found
+        let mut seen: Vec<(Option<u32>, InstanceObservation)> = found
             .into_iter()
             .map(|instance| {
                 let ordinal = tags::ordinal_of(&instance.tags);
-                let seen = InstanceSeen {
+                let seen = InstanceObservation {
                     operation: tags::operation_of(&instance.tags),
                     address: address(instance.private_address),
                     public_address: address(instance.public_address),
@@ -277,18 +277,18 @@ impl Provider for AwsProvider {
         }
     }
 
-    fn attach(&self, ids: &[String], allocation: &str) -> Result<Attached, ProviderError> {
+    fn attach(&self, ids: &[String], allocation: &str) -> Result<AddressLocation, ProviderError> {
         let looked = self.client.describe_addresses(&[self.cluster_filter()]).map_err(|e| aws_error("look for the public address", e))?;
         let found = looked.into_iter().find(|found| found.allocation == allocation);
         let gone = || ProviderError::Answer { what: format!("the cluster's public address {allocation} does not exist any more") };
         let found = found.ok_or_else(gone)?;
         let address = address(Some(found.public));
         if let Some(id) = found.instance.filter(|id| ids.contains(id)) {
-            return Ok(Attached { id, address });
+            return Ok(AddressLocation { id, address });
         }
         let id = ids.first().ok_or_else(|| ProviderError::Answer { what: "no instance can take the public address".into() })?;
         self.client.associate_address(allocation, id).map_err(|e| aws_error("move the public address", e))?;
-        Ok(Attached { id: id.clone(), address })
+        Ok(AddressLocation { id: id.clone(), address })
     }
 
     fn disk(&self, call: &DiskCall) -> Result<DiskAnswer, ProviderError> {

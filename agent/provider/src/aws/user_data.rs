@@ -7,7 +7,7 @@
 use super::{super::ProviderError, parameter};
 use crate::{
     unit,
-    unit::{Beginning, NodeConfig},
+    unit::{JoinMethod, NodeConfig},
 };
 use disco_model::{
     base::ids::ClusterId,
@@ -64,7 +64,7 @@ pub(crate) fn of_any_cloud(
         address: ADDRESS,
         cluster,
         cluster_name: &request.cluster_name,
-        beginning: Beginning::Join { seeds: &seeds, token: &request.token },
+        beginning: JoinMethod::Join { seeds: &seeds, token: &request.token },
         provider,
     };
     let script = SCRIPT

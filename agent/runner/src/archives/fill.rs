@@ -4,8 +4,8 @@
 //! folder, which is renamed to the volume's path when all files are on the disk.
 
 use super::{
-    tree::Tree,
-    unpack::{Limited, Unfinished, enter},
+    tree::LayerFolder,
+    unpack::{LimitedReader, UnfinishedFolder, enter},
 };
 use crate::{
     storage,
@@ -54,7 +54,7 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
     let new = beside(path, "new");
     folder::delete(&new)?;
     fs::create_dir(&new)?;
-    let unfinished = Unfinished { folder: File::open(&new)?, path: new.clone() };
+    let unfinished = UnfinishedFolder { folder: File::open(&new)?, path: new.clone() };
     let (mut messages, sender) = io::pipe()?;
     let child = match syscall::fork()? {
         Fork::Parent { child } => child,
@@ -83,10 +83,10 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
 }
 
 /// The work of the child process. Sends one message to the parent process: the reason for a failure, or `None` on success.
-fn read_archive(unfinished: Unfinished, from: &UnixStream, disk: File, mut sender: PipeWriter) -> io::Result<()> {
+fn read_archive(unfinished: UnfinishedFolder, from: &UnixStream, disk: File, mut sender: PipeWriter) -> io::Result<()> {
     let filled = enter(unfinished).and_then(|root| {
-        let archive = BufReader::with_capacity(64 * 1024, Limited::new(from, disk, u64::MAX));
-        Tree::of_volume(OwnedFd::from(root), &mut |_| Ok(())).fill(archive)
+        let archive = BufReader::with_capacity(64 * 1024, LimitedReader::new(from, disk, u64::MAX));
+        LayerFolder::of_volume(OwnedFd::from(root), &mut |_| Ok(())).fill(archive)
     });
     send(&mut sender, &filled.err().map(|error| error.to_string()))
 }

@@ -32,11 +32,11 @@ const PIECE: usize = 64 * 1024;
 
 /// A callback that asks the parent process to finish a folder. This process cannot do that work itself, because it lacks the privileges or
 /// cannot see the lower layers.
-pub(super) type Report<'a> = &'a mut dyn FnMut(Mark) -> io::Result<()>;
+pub(super) type Report<'a> = &'a mut dyn FnMut(FolderAction) -> io::Result<()>;
 
 /// What must be done with a folder of the layer. The bytes are its path.
 #[derive(Clone, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
-pub(super) enum Mark {
+pub(super) enum FolderAction {
     /// The folder must hide the contents of the same folder in the lower layers.
     #[n(0)]
     Opaque(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
@@ -47,7 +47,7 @@ pub(super) enum Mark {
 }
 
 /// The folder of one layer.
-pub(super) struct Tree<'a> {
+pub(super) struct LayerFolder<'a> {
     root: OwnedFd,
     /// Whether to give files the owners recorded in the archive. Only root can do this; otherwise the files belong to this process's user.
     owners: bool,
@@ -62,14 +62,14 @@ pub(super) struct Tree<'a> {
     folders: BTreeMap<Vec<u8>, Option<(u32, i64)>>,
 }
 
-impl<'a> Tree<'a> {
-    pub(super) fn new(root: OwnedFd, report: Report<'a>) -> Tree<'a> {
+impl<'a> LayerFolder<'a> {
+    pub(super) fn new(root: OwnedFd, report: Report<'a>) -> LayerFolder<'a> {
         let owners = rustix::process::geteuid().is_root();
-        Tree { root, owners, is_layer: true, report, last: None, folders: BTreeMap::from([(Vec::new(), None)]) }
+        LayerFolder { root, owners, is_layer: true, report, last: None, folders: BTreeMap::from([(Vec::new(), None)]) }
     }
 
-    pub(crate) fn of_volume(root: OwnedFd, report: Report<'a>) -> Tree<'a> {
-        Tree { is_layer: false, ..Tree::new(root, report) }
+    pub(crate) fn of_volume(root: OwnedFd, report: Report<'a>) -> LayerFolder<'a> {
+        LayerFolder { is_layer: false, ..LayerFolder::new(root, report) }
     }
 
     /// Writes all files of an archive, and reads `from` to its end.
@@ -92,7 +92,7 @@ impl<'a> Tree<'a> {
         // In reverse order, the folders inside a folder come before the folder itself.
         for (path, described) in std::mem::take(&mut self.folders).into_iter().rev() {
             let Some((mode, modified)) = described else {
-                (self.report)(Mark::Undescribed(path))?;
+                (self.report)(FolderAction::Undescribed(path))?;
                 continue;
             };
             let folder = self.open(&path, FOLDER).map_err(|error| named(&path, &error.into()))?;
@@ -141,7 +141,7 @@ impl<'a> Tree<'a> {
         };
         let parent = self.folder(before)?;
         if self.is_layer && *name == b".wh..wh..opq" {
-            return (self.report)(Mark::Opaque(before.join(&b'/')));
+            return (self.report)(FolderAction::Opaque(before.join(&b'/')));
         }
         if let Some(hidden) = name.strip_prefix(b".wh.").filter(|_| self.is_layer) {
             return self.hide(&parent, before, hidden);
@@ -175,7 +175,7 @@ impl<'a> Tree<'a> {
                 // This folder replaces a whiteout: an earlier entry of the archive hid the folder of this name in the lower layers. Make
                 // the new folder opaque, so that the files of the old folder stay hidden.
                 if former == Some(FileType::CharacterDevice) {
-                    (self.report)(Mark::Opaque(path.clone()))?;
+                    (self.report)(FolderAction::Opaque(path.clone()))?;
                 }
                 self.describe_folder(&folder, entry, path)?;
             }
@@ -213,7 +213,7 @@ impl<'a> Tree<'a> {
         }
         match kind_at(parent, hidden)? {
             None => Ok(fs::mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), 0)?),
-            Some(FileType::Directory) => (self.report)(Mark::Opaque([before, &[hidden]].concat().join(&b'/'))),
+            Some(FileType::Directory) => (self.report)(FolderAction::Opaque([before, &[hidden]].concat().join(&b'/'))),
             Some(_) => Ok(()),
         }
     }

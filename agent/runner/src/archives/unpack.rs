@@ -7,18 +7,18 @@
 
 use super::{
     inflate::inflate,
-    tree::{Mark, Tree, open_inside},
+    tree::{FolderAction, LayerFolder, open_inside},
 };
 use crate::{
     layers,
-    layers::{TooLittle, Unsynced},
+    layers::{NotEnoughSpace, UnsyncedMarker},
 };
 use disco_model::{
     base::{digest::Digest, limits::LAYER_BYTES_MAX},
     services::runner::LayerAnswer,
 };
 use disco_os::{
-    digest::Hashing,
+    digest::HashingReader,
     folder,
     frame::blocking::{receive, send},
     free_space, syscall,
@@ -62,7 +62,7 @@ const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
 #[derive(Encode, Decode)]
 enum Message {
     #[n(0)]
-    Mark(#[n(0)] Mark),
+    Mark(#[n(0)] FolderAction),
     /// All files are written. The value is the digest of the unpacked layer.
     #[n(1)]
     Filled(#[n(0)] Digest),
@@ -119,9 +119,9 @@ impl Layer {
     ///
     /// # Errors
     /// The layer could not be unpacked. The error is a message for the user.
-    fn unpack(&self, from: &UnixStream) -> io::Result<Option<Unsynced>> {
+    fn unpack(&self, from: &UnixStream) -> io::Result<Option<UnsyncedMarker>> {
         let Some(unfinished) = self.claim()? else { return Ok(None) };
-        let too_little = TooLittle::of(&self.folder, &self.digest);
+        let too_little = NotEnoughSpace::of(&self.folder, &self.digest);
         let room = free_space::left(&unfinished.folder)?;
         if too_little.was(room) {
             folder::delete(&unfinished.path)?;
@@ -138,7 +138,7 @@ impl Layer {
         };
         drop(sender);
         let unpacked = self.follow(&unfinished, messages, child).and_then(|()| {
-            let unsynced = Unsynced::note(&self.folder, &self.digest)?;
+            let unsynced = UnsyncedMarker::note(&self.folder, &self.digest)?;
             fs::rename(&unfinished.path, layers::path(&self.folder, &self.digest))?;
             Ok(Some(unsynced))
         });
@@ -155,7 +155,7 @@ impl Layer {
     }
 
     /// Makes an empty folder for the layer and locks it. `None`: another process has unpacked the layer meanwhile.
-    fn claim(&self) -> io::Result<Option<Unfinished>> {
+    fn claim(&self) -> io::Result<Option<UnfinishedFolder>> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
         let path = layers::path(&self.folder, &self.digest).with_extension(layers::NEW);
         loop {
@@ -174,7 +174,7 @@ impl Layer {
             }
             if fs::read_dir(&path)?.next().is_none() {
                 fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
-                return Ok(Some(Unfinished { path, folder }));
+                return Ok(Some(UnfinishedFolder { path, folder }));
             }
             // The folder is not empty, so an earlier process was killed while unpacking the layer. Start over.
             folder::delete(&path)?;
@@ -182,7 +182,7 @@ impl Layer {
     }
 
     /// Handles the messages of the process that reads the archive, until that process has ended.
-    fn follow(&self, unfinished: &Unfinished, mut messages: PipeReader, child: u32) -> io::Result<()> {
+    fn follow(&self, unfinished: &UnfinishedFolder, mut messages: PipeReader, child: u32) -> io::Result<()> {
         let mut last = None;
         let marked = loop {
             match receive(&mut messages) {
@@ -212,11 +212,11 @@ impl Layer {
     }
 
     /// Finishes a folder on behalf of the second process, which lacks the privileges to do so and cannot see the lower layers.
-    fn mark(&self, unfinished: &Unfinished, mark: Mark) -> io::Result<()> {
+    fn mark(&self, unfinished: &UnfinishedFolder, mark: FolderAction) -> io::Result<()> {
         let open = |root: &File, path: &[u8]| open_inside(root, path, OFlags::RDONLY | OFlags::DIRECTORY);
         match mark {
-            Mark::Opaque(path) => set_opaque(&open(&unfinished.folder, &path)?),
-            Mark::Undescribed(path) => {
+            FolderAction::Opaque(path) => set_opaque(&open(&unfinished.folder, &path)?),
+            FolderAction::Undescribed(path) => {
                 let above = self.below.iter().rev().filter_map(|digest| File::open(layers::path(&self.folder, digest)).ok());
                 let Some(like) = above.filter_map(|layer| open(&layer, &path).ok()).next() else { return Ok(()) };
                 let (about, folder) = (files::fstat(&like)?, open(&unfinished.folder, &path)?);
@@ -229,7 +229,7 @@ impl Layer {
     }
 
     /// The work of the second process.
-    fn read_archive(&self, unfinished: Unfinished, from: &UnixStream, mut sender: PipeWriter) -> io::Result<()> {
+    fn read_archive(&self, unfinished: UnfinishedFolder, from: &UnixStream, mut sender: PipeWriter) -> io::Result<()> {
         let filled = enter(unfinished).and_then(|root| self.fill(root, from, &mut |mark| send(&mut sender, &Message::Mark(mark))));
         let message = match filled {
             Ok(digest) => Message::Filled(digest),
@@ -240,17 +240,17 @@ impl Layer {
     }
 
     /// Returns the digest of the unpacked layer.
-    fn fill(&self, root: File, from: &UnixStream, report: &mut dyn FnMut(Mark) -> io::Result<()>) -> io::Result<Digest> {
-        let archive = BufReader::with_capacity(64 * 1024, Exactly { from, left: self.bytes });
+    fn fill(&self, root: File, from: &UnixStream, report: &mut dyn FnMut(FolderAction) -> io::Result<()>) -> io::Result<Digest> {
+        let archive = BufReader::with_capacity(64 * 1024, ExactReader { from, left: self.bytes });
         let disk = root.try_clone()?;
-        let mut unpacked = Hashing::new(Limited::new(inflate(archive)?, disk, LAYER_BYTES_MAX));
-        Tree::new(OwnedFd::from(root), report).fill(&mut unpacked)?;
+        let mut unpacked = HashingReader::new(LimitedReader::new(inflate(archive)?, disk, LAYER_BYTES_MAX));
+        LayerFolder::new(OwnedFd::from(root), report).fill(&mut unpacked)?;
         Ok(unpacked.finish())
     }
 }
 
 /// The folder of a layer or volume that is not complete yet.
-pub(super) struct Unfinished {
+pub(super) struct UnfinishedFolder {
     pub path: PathBuf,
     /// The folder of a layer stays locked as long as this file is open.
     pub folder: File,
@@ -258,7 +258,7 @@ pub(super) struct Unfinished {
 
 /// Limits the memory of this process. If the process runs as root, also confines it to the folder and drops most of its privileges. Returns
 /// the folder that the process must fill.
-pub(super) fn enter(unfinished: Unfinished) -> io::Result<File> {
+pub(super) fn enter(unfinished: UnfinishedFolder) -> io::Result<File> {
     syscall::set_soft_limit(Resource::Data, Some(MEMORY_BYTES_MAX))?;
     syscall::set_soft_limit(Resource::Core, Some(0))?;
     if syscall::effective_uid() != 0 {
@@ -300,12 +300,12 @@ fn set_opaque(folder: &OwnedFd) -> io::Result<()> {
 }
 
 /// A reader that returns exactly `left` bytes from the socket, and fails if the socket closes before then.
-struct Exactly<'a> {
+struct ExactReader<'a> {
     from: &'a UnixStream,
     left: u64,
 }
 
-impl Read for Exactly<'_> {
+impl Read for ExactReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let room = into.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
         if room == 0 {
@@ -323,7 +323,7 @@ impl Read for Exactly<'_> {
 }
 
 /// Limits the unpacked size of an archive, because a small archive can expand to a huge amount of data.
-pub(super) struct Limited<R> {
+pub(super) struct LimitedReader<R> {
     from: R,
     bytes: u64,
     most: u64,
@@ -332,13 +332,13 @@ pub(super) struct Limited<R> {
     checked: u64,
 }
 
-impl<R> Limited<R> {
-    pub(super) fn new(from: R, disk: File, most: u64) -> Limited<R> {
-        Limited { from, bytes: 0, most, disk, checked: 0 }
+impl<R> LimitedReader<R> {
+    pub(super) fn new(from: R, disk: File, most: u64) -> LimitedReader<R> {
+        LimitedReader { from, bytes: 0, most, disk, checked: 0 }
     }
 }
 
-impl<R: Read> Read for Limited<R> {
+impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(into)?;
         self.bytes += read as u64;

@@ -8,7 +8,7 @@
 //! their group, into a child group next to the tasks' groups. The runner does this only if their group contains no process of another
 //! program.
 
-use disco_model::{base::ids::NodeId, cluster::share::Share};
+use disco_model::{base::ids::NodeId, cluster::share::ResourceShare};
 use std::{
     fs::{self, File},
     io::{self, BufRead, BufReader, ErrorKind},
@@ -42,7 +42,7 @@ pub struct Cgroups {
     tasks: PathBuf,
     /// Locked while a task's group is created or the node's empty group is removed: the two must not happen at the same time.
     /// Holds the limits of the node's group.
-    turn: Mutex<Share>,
+    turn: Mutex<ResourceShare>,
 }
 
 /// The controllers for the limits of tasks. A machine may have only one: Raspberry Pi OS turns off the memory controller.
@@ -89,7 +89,7 @@ impl Cgroups {
     }
 
     /// Limits the memory and the CPU time of all tasks together. `false`: this machine cannot do it.
-    pub(crate) fn set_share(&self, share: Share) -> bool {
+    pub(crate) fn set_share(&self, share: ResourceShare) -> bool {
         *self.turn.lock().expect("no code that holds this lock can panic") = share;
         if !share.is_set() {
             return cap(&self.tasks, share);
@@ -179,7 +179,7 @@ fn quota(cpus_milli: u32) -> String {
 }
 
 /// Sets or lifts the limits of the node's group. Returns whether those of `share` are in force.
-fn cap(tasks: &Path, share: Share) -> bool {
+fn cap(tasks: &Path, share: ResourceShare) -> bool {
     let set = |file, value: Option<String>| fs::write(tasks.join(file), value.as_deref().unwrap_or("max")).is_ok() || value.is_none();
     set("memory.swap.max", share.memory.map(|_| "0".into()));
     set("memory.max", share.memory.map(|bytes| bytes.to_string())) & set("cpu.max", share.cpus_milli.map(quota))

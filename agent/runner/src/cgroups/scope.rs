@@ -15,21 +15,21 @@ const UNIT: &str = "disco-tasks.scope";
 
 /// For the daemon: the group in which the runner makes the node's group. `has_scope`: the service manager starts the runner.
 pub fn group_of_tasks(has_scope: bool) -> Option<PathBuf> {
-    if has_scope { Scope::find().map(|scope| scope.folder().to_owned()) } else { groups::own() }
+    if has_scope { SystemdScope::find().map(|scope| scope.folder().to_owned()) } else { groups::own() }
 }
 
 #[derive(Debug)]
-pub struct Scope {
+pub struct SystemdScope {
     folder: PathBuf,
     /// Whether the service manager has failed to create the scope. The tasks then run without control groups.
     refused: AtomicBool,
 }
 
-impl Scope {
+impl SystemdScope {
     /// Returns `None` if this machine has no control groups (v2).
-    pub fn find() -> Option<Scope> {
+    pub fn find() -> Option<SystemdScope> {
         let own = groups::own()?;
-        Some(Scope { folder: own.parent()?.join(UNIT), refused: AtomicBool::new(false) })
+        Some(SystemdScope { folder: own.parent()?.join(UNIT), refused: AtomicBool::new(false) })
     }
 
     pub fn folder(&self) -> &Path {

@@ -1,14 +1,14 @@
 //! The messages from the runner to `discod __container`.
 //!
-//! `discod __container` is the runner's child process that builds or enters a container. The runner sends it one [`Errand`]. For a new
+//! `discod __container` is the runner's child process that builds or enters a container. The runner sends it one [`ChildCommand`]. For a new
 //! container, the runner later sends one more byte, which lets the program start. It sends this byte once the task's record is on the disk
 //! and the task's links to other services are open. The child sends [`BUILT`] before that. If something fails, it sends an
 //! error message for the user instead. On success, the child executes the image's program, which closes its end of the connection.
 
-use super::plan::{Plan, Process};
+use super::plan::{ContainerPlan, ProcessPlan};
 use crate::error::RunnerError;
 use async_io::Timer;
-use disco_model::{network::table::Address, services::task::TaskNumber};
+use disco_model::{network::table::Ipv4Address, services::task::TaskNumber};
 use disco_os::frame;
 use futures_lite::{AsyncReadExt, FutureExt};
 use minicbor::{Decode, Encode};
@@ -28,17 +28,17 @@ const ERRAND_BYTES_MAX: usize = 1 << 20;
 
 /// What the child has to do.
 #[derive(Debug, Encode, Decode)]
-pub(super) enum Errand {
+pub(super) enum ChildCommand {
     /// Build the container from the inside, and then execute the container's program.
     #[n(0)]
-    Build(#[n(0)] Box<Plan>),
+    Build(#[n(0)] Box<ContainerPlan>),
     /// Enter the container of the process `first`, and execute a program there.
     #[n(1)]
     Enter {
         #[n(0)]
         first: u32,
         #[n(1)]
-        process: Box<Process>,
+        process: Box<ProcessPlan>,
     },
     /// As `Enter`, for a runner that is not root. `first` is the process id as the node sees it.
     #[n(2)]
@@ -46,7 +46,7 @@ pub(super) enum Errand {
         #[n(0)]
         first: u32,
         #[n(1)]
-        process: Box<Process>,
+        process: Box<ProcessPlan>,
     },
     /// Keep running outside the container and forward its connections.
     #[n(3)]
@@ -72,16 +72,16 @@ pub(super) struct RelayOrder {
     pub ports: Vec<RelayPort>,
     /// `None`: the task has no address in the cluster's network.
     #[n(3)]
-    pub member: Option<Member>,
+    pub member: Option<RelayMember>,
 }
 
 /// A container without root in the cluster's network.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Member {
+pub(super) struct RelayMember {
     #[n(0)]
     pub task: TaskNumber,
     #[n(1)]
-    pub address: Address,
+    pub address: Ipv4Address,
     /// The daemon's data dir, where `discod links` listens.
     #[n(2)]
     pub folder: String,
@@ -103,16 +103,16 @@ pub(super) struct RelayPort {
     #[n(2)]
     pub inside: u16,
     #[n(3)]
-    pub callers: super::network::tables::Callers,
+    pub callers: super::network::tables::AllowedSources,
 }
 
-pub(super) fn send(mut to: &UnixStream, errand: &Errand) -> io::Result<()> {
+pub(super) fn send(mut to: &UnixStream, errand: &ChildCommand) -> io::Result<()> {
     frame::blocking::send(&mut to, errand)
 }
 
 /// # Errors
 /// The runner is gone.
-pub(super) fn receive(mut from: &UnixStream) -> io::Result<Errand> {
+pub(super) fn receive(mut from: &UnixStream) -> io::Result<ChildCommand> {
     frame::blocking::receive_up_to(&mut from, ERRAND_BYTES_MAX)?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }
 

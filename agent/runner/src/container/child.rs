@@ -1,14 +1,14 @@
 //! `discod __container`: a child of the runner that sets up a container and then executes a program in it.
 //!
 //! The child either starts in new namespaces and builds the container from the inside, or enters an existing container. It has only one
-//! thread. For `Errand::Relay`, `Errand::Terminal` and `Errand::Try`, it does the work itself and executes no other program.
+//! thread. For `ChildCommand::Relay`, `ChildCommand::Terminal` and `ChildCommand::Try`, it does the work itself and executes no other program.
 
 use super::{
     channel,
-    channel::Errand,
+    channel::ChildCommand,
     confinement::become_process,
     network::{link_rules, veth},
-    plan::{Network, Plan},
+    plan::{ContainerPlan, Network},
     relay,
     rootfs::root,
     rootless::attempt,
@@ -52,17 +52,17 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
     let _ = set_name(c"disco-container");
     // If no errand arrives, the runner has died.
     let Ok(errand) = channel::receive(&control) else { return ExitCode::FAILURE };
-    let is_root = matches!(&errand, Errand::Build(plan) if !plan.root.is_rootless) || matches!(errand, Errand::Enter { .. });
+    let is_root = matches!(&errand, ChildCommand::Build(plan) if !plan.root.is_rootless) || matches!(errand, ChildCommand::Enter { .. });
     if is_root && let Err(error) = apparmor::leave_profiles() {
         eprintln!("disco: the AppArmor profiles of this node also apply to programs of this image: {error}");
     }
     let done = match errand {
-        Errand::Build(plan) => build(&plan, &control),
-        Errand::Enter { first, process } => enter(first, ALL).and_then(|()| Err(become_process(&process))),
-        Errand::EnterAsUser { first, process } => enter_as_user(first).and_then(|()| Err(become_process(&process))),
-        Errand::Relay(order) => relay::run(&order, &control),
-        Errand::Terminal => terminal::read(),
-        Errand::Try(folder) => attempt(&folder).map(|()| exit(0)),
+        ChildCommand::Build(plan) => build(&plan, &control),
+        ChildCommand::Enter { first, process } => enter(first, ALL).and_then(|()| Err(become_process(&process))),
+        ChildCommand::EnterAsUser { first, process } => enter_as_user(first).and_then(|()| Err(become_process(&process))),
+        ChildCommand::Relay(order) => relay::run(&order, &control),
+        ChildCommand::Terminal => terminal::read(),
+        ChildCommand::Try(folder) => attempt(&folder).map(|()| exit(0)),
     };
     let Err(why) = done.map_err(String::from);
     // The runner waits only a few seconds for an error message. If it has stopped waiting, write to the standard error, which goes to
@@ -87,7 +87,7 @@ fn enter_as_user(first: u32) -> Result<(), RunnerError> {
     move_into_thread_name_spaces(container.as_fd(), ALL).map_err(cannot("enter the container"))
 }
 
-fn build(plan: &Plan, control: &UnixStream) -> Result<Infallible, RunnerError> {
+fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, RunnerError> {
     // The cgroup namespace cannot be created earlier, because the current group of this process becomes the root of the namespace.
     syscall::new_cgroup_namespace().map_err(cannot("separate its control group from the node"))?;
     if let Network::Own { address, address_6 } = plan.root.network {

@@ -1,8 +1,8 @@
 //! Drops the rights that a process in a container must not have, and then executes the image's program.
 
-use super::{plan::Process, security::seccomp, users::Who};
+use super::{plan::ProcessPlan, security::seccomp, users::ProcessUser};
 use crate::error::{RunnerError, cannot};
-use disco_model::services::container_options::{LIMITS, Limit, OPEN_FILES_MAX};
+use disco_model::services::container_options::{LIMITS, OPEN_FILES_MAX, Ulimit};
 use disco_os::{
     syscall,
     syscall::{Fork, Resource, become_init, become_program, filter_calls, set_defaults},
@@ -34,7 +34,7 @@ const RESOURCES: [Resource; LIMITS.len()] = {
 const NO_CHILD: u32 = i32::MAX.cast_unsigned();
 
 /// Returns only if something fails.
-pub(crate) fn become_process(process: &Process) -> RunnerError {
+pub(crate) fn become_process(process: &ProcessPlan) -> RunnerError {
     let who = match confine(process) {
         Ok(who) => who,
         Err(why) => return why,
@@ -52,8 +52,8 @@ pub(crate) fn become_process(process: &Process) -> RunnerError {
     run(process, &who)
 }
 
-fn confine(process: &Process) -> Result<Who, RunnerError> {
-    let who = Who::of(process)?;
+fn confine(process: &ProcessPlan) -> Result<ProcessUser, RunnerError> {
+    let who = ProcessUser::of(process)?;
     set_limits(process)?;
     drop_capabilities(process.capabilities).map_err(cannot("give up its capabilities"))?;
     if process.no_new_privileges {
@@ -77,13 +77,13 @@ fn confine(process: &Process) -> Result<Who, RunnerError> {
     Ok(who)
 }
 
-fn set_limits(process: &Process) -> Result<(), RunnerError> {
+fn set_limits(process: &ProcessPlan) -> Result<(), RunnerError> {
     let wrong = || cannot("set its limits");
     for (name, resource) in LIMITS.into_iter().zip(RESOURCES) {
         let Some(limit) = process.limits.get(name) else { continue };
         let set = |most: Option<u64>| {
             let within = |limit: Option<u64>| limit.into_iter().chain(most).min();
-            let Limit { soft, hard } = *limit;
+            let Ulimit { soft, hard } = *limit;
             setrlimit(resource, Rlimit { current: within(soft), maximum: within(hard) })
         };
         match set((resource == Resource::Nofile).then_some(OPEN_FILES_MAX)) {
@@ -113,7 +113,7 @@ fn drop_capabilities(kept: u64) -> Result<(), Errno> {
 }
 
 /// Looks up the program inside the image, as a shell would, and executes it. Returns only if that fails.
-fn run(process: &Process, who: &Who) -> RunnerError {
+fn run(process: &ProcessPlan, who: &ProcessUser) -> RunnerError {
     let mut environment = process.environment.clone();
     if !environment.iter().any(|variable| variable.starts_with("HOME=")) {
         environment.push(format!("HOME={}", who.home));

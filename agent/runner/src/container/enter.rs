@@ -1,9 +1,9 @@
 //! Runs an additional program in a container, for `disco exec`.
 
 use super::{
-    channel::{self, Errand},
+    channel::{self, ChildCommand},
     helper,
-    plan::{Plan, single_command},
+    plan::{ContainerPlan, single_command},
 };
 use crate::{
     error::{RunnerError, cannot},
@@ -57,7 +57,8 @@ pub(crate) fn start_beside(
 ) -> Result<u32, RunnerError> {
     let (Some(container), Some(image)) = (&task.order.spec.container, &task.image) else { return Err("it is not a container".into()) };
     let process =
-        Plan::new(image, &task.order, &order.secrets, container, node, &rustix::system::uname().nodename().to_string_lossy())?.process;
+        ContainerPlan::new(image, &task.order, &order.secrets, container, node, &rustix::system::uname().nodename().to_string_lossy())?
+            .process;
     let command = match awaits_program(&task.order.service) {
         true => single_command(image, &task.order.spec, &order.secrets, container, &order.command)?,
         false => order.command.clone(),
@@ -85,8 +86,8 @@ pub(crate) fn start_beside(
     // In its own namespace, the first process of a container has pid 1.
     let first = if container.host_pids || is_rootless { task.pid } else { 1 };
     let errand = match is_rootless {
-        true => Errand::EnterAsUser { first, process },
-        false => Errand::Enter { first, process },
+        true => ChildCommand::EnterAsUser { first, process },
+        false => ChildCommand::Enter { first, process },
     };
     let sent = channel::send(&control, &errand);
     let done = block_on(channel::answer(control))

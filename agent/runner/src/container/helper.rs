@@ -3,7 +3,7 @@
 use crate::error::{RunnerError, cannot};
 use disco_os::{
     syscall,
-    syscall::{Apart, Program, own_program},
+    syscall::{IsolationOptions, Program, own_program},
 };
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use std::{
@@ -43,7 +43,7 @@ fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program
         identity: None,
         nice: 0,
         terminal,
-        apart: Some(Apart { file, control, namespaces }),
+        apart: Some(IsolationOptions { file, control, namespaces }),
     };
     Ok((program, ours))
 }

@@ -37,4 +37,4 @@ pub use network::cleanup::clean;
 pub(crate) use rootfs::mounts::own_folders;
 pub use rootless::{NoContainers, check};
 pub(crate) use signals::{hears, to_end};
-pub(crate) use start::{Building, start};
+pub(crate) use start::{PendingContainer, start};

@@ -4,7 +4,7 @@
 //! Images rely on Docker's rules for entrypoints, commands and variables, so this module follows the same rules.
 
 use super::{
-    planned_mounts::{Attached, Earlier, inside, mounts},
+    planned_mounts::{PlannedMount, PreviousContainer, inside, mounts},
     security::capabilities,
 };
 use crate::setup::context::{link_variables, marks};
@@ -14,15 +14,15 @@ use disco_model::{
         network_options::NetworkMode,
         service_network,
         service_network::HOST_NAME_BYTES_MAX,
-        table::Address,
+        table::Ipv4Address,
     },
     projects::{
         secret,
         secret::{SecretValue, TaskSecrets},
     },
     services::{
-        container::{ContainerSpec, Content, ImageConfig},
-        container_options::{FileRights, Limit, Surroundings, check_sysctl},
+        container::{ContainerSpec, ImageConfig, TextOrSecret},
+        container_options::{ContainerOptions, FilePermissions, Ulimit, check_sysctl},
         migration::awaits_program,
         runner::NodeInfo,
         service::ServiceSpec,
@@ -42,21 +42,21 @@ const NODE: [&str; 2] = ["node", "host-gateway"];
 
 /// Everything that the first process of a container needs to know.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Plan {
+pub(super) struct ContainerPlan {
     #[n(0)]
-    pub root: Root,
+    pub root: RootPlan,
     #[n(1)]
-    pub process: Process,
+    pub process: ProcessPlan,
 }
 
 /// The files, the devices and the network of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Root {
+pub(super) struct RootPlan {
     /// The names of the unpacked layers, the top one first.
     #[n(0)]
     pub layers: Vec<String>,
     #[n(1)]
-    pub mounts: Vec<Attached>,
+    pub mounts: Vec<PlannedMount>,
     #[n(2)]
     pub tmpfs: Vec<String>,
     #[n(3)]
@@ -76,33 +76,33 @@ pub(super) struct Root {
     pub network: Network,
     /// The node's folders that the container is built from, and those that the container must not mount.
     #[n(10)]
-    pub places: Places,
+    pub places: HostPaths,
     #[n(11)]
-    pub files: Vec<GivenFile>,
+    pub files: Vec<DeclaredFile>,
     #[n(12)]
     pub has_links: bool,
     /// The runner is not root, and the container is in a user namespace.
     #[n(13)]
     pub is_rootless: bool,
     #[n(14)]
-    pub surroundings: Surroundings,
+    pub surroundings: ContainerOptions,
     #[n(15)]
-    pub before: Option<Earlier>,
+    pub before: Option<PreviousContainer>,
 }
 
 /// A file whose content comes from the declaration.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub(super) struct GivenFile {
+pub(super) struct DeclaredFile {
     #[n(0)]
     pub path: String,
     #[cbor(n(1), with = "minicbor::bytes")]
     pub bytes: Vec<u8>,
     #[n(2)]
-    pub rights: FileRights,
+    pub rights: FilePermissions,
 }
 
 /// Leaves out the content, which may be a secret.
-impl fmt::Debug for GivenFile {
+impl fmt::Debug for DeclaredFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "GivenFile({})", self.path)
     }
@@ -110,7 +110,7 @@ impl fmt::Debug for GivenFile {
 
 /// Folders on the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Places {
+pub(super) struct HostPaths {
     /// The runner's folder, with all layers.
     #[n(0)]
     pub runner: String,
@@ -149,7 +149,7 @@ pub(super) enum Network {
     Relayed,
     /// The container has this address in the cluster's network, and uses the cluster's name server. The runner sets the network up.
     #[n(3)]
-    Member(#[n(0)] Address),
+    Member(#[n(0)] Ipv4Address),
     /// Only loopback.
     #[n(4)]
     Off,
@@ -157,7 +157,7 @@ pub(super) enum Network {
 
 /// A program in a container, and its rights.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Process {
+pub(super) struct ProcessPlan {
     #[n(0)]
     pub command: Vec<String>,
     /// `NAME=value`.
@@ -175,7 +175,7 @@ pub(super) struct Process {
     pub is_filtered: bool,
     /// By the names in `surroundings::LIMITS`.
     #[n(6)]
-    pub limits: BTreeMap<String, Limit>,
+    pub limits: BTreeMap<String, Ulimit>,
     #[n(8)]
     pub nice: i32,
     /// Whether the process is the child of a small init process, which passes signals on to it and reaps orphaned processes.
@@ -192,14 +192,14 @@ pub(super) struct Process {
 }
 
 /// Leaves out the arguments and the values of the variables, because they may be secrets.
-impl fmt::Debug for Process {
+impl fmt::Debug for ProcessPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let variables: Vec<&str> = self.environment.iter().filter_map(|variable| variable.split('=').next()).collect();
         f.debug_struct("Process").field("program", &self.command.first()).field("environment", &variables).finish_non_exhaustive()
     }
 }
 
-impl Plan {
+impl ContainerPlan {
     /// `host_name`: the name of the node's machine.
     ///
     /// # Errors
@@ -211,7 +211,7 @@ impl Plan {
         container: &ContainerSpec,
         node: &NodeInfo,
         host_name: &str,
-    ) -> Result<Plan, String> {
+    ) -> Result<ContainerPlan, String> {
         let spec = &order.spec;
         let network = match (container.network_mode(), order.address) {
             _ if container.host_network => Network::Node,
@@ -236,8 +236,8 @@ impl Plan {
             check_sysctl(name, container.host_network).map_err(|why| format!("cannot set {name}: {why}"))?;
         }
         let (mut limits, files) = (surroundings.limits.clone(), Some(container.files_max.unwrap_or(FILES_MAX)));
-        limits.entry("nofile".into()).or_insert(Limit { soft: files, hard: files });
-        let process = Process {
+        limits.entry("nofile".into()).or_insert(Ulimit { soft: files, hard: files });
+        let process = ProcessPlan {
             waits,
             command: if waits { Vec::new() } else { command(image, &secret::command_of(spec, secrets), container)? },
             environment: environment(image, order, secrets, node, &host_name),
@@ -254,7 +254,7 @@ impl Plan {
             nice: 0,
             init: container.init,
         };
-        let root = Root {
+        let root = RootPlan {
             layers: image.layers.iter().rev().map(|layer| layer.hex()).collect(),
             mounts: mounts(image, container, order)?,
             tmpfs: container.tmpfs.iter().map(|path| inside(path)).collect::<Result<_, _>>()?,
@@ -265,7 +265,7 @@ impl Plan {
             host_name,
             hosts: hosts(order, container),
             network,
-            places: Places::default(),
+            places: HostPaths::default(),
             has_links: spec.links.is_some(),
             files: container.files.iter().map(|(path, content)| given(path, content, secrets, &surroundings)).collect::<Result<_, _>>()?,
             is_rootless: false,
@@ -275,7 +275,7 @@ impl Plan {
         if root.layers.is_empty() {
             return Err("its image has no files".into());
         }
-        Ok(Plan { root, process })
+        Ok(ContainerPlan { root, process })
     }
 
     /// Adapts the plan to a node that does not run as root, where a relay passes on the connections. The links then use addresses of the
@@ -297,16 +297,16 @@ impl Plan {
     }
 }
 
-impl Process {
+impl ProcessPlan {
     /// Describes an additional program in the same container. `terminal` is the value for the program's variable TERM.
-    pub(super) fn beside(self, command: &[String], terminal: Option<&str>, mark: &str) -> Process {
+    pub(super) fn beside(self, command: &[String], terminal: Option<&str>, mark: &str) -> ProcessPlan {
         let mut environment = self.environment;
         environment.push(mark.to_owned());
         if let Some(kind) = terminal {
             environment.retain(|variable| !variable.starts_with("TERM="));
             environment.push(format!("TERM={kind}"));
         }
-        Process { command: command.to_vec(), environment, init: false, waits: false, ..self }
+        ProcessPlan { command: command.to_vec(), environment, init: false, waits: false, ..self }
     }
 }
 
@@ -396,7 +396,7 @@ fn device(path: &str) -> Result<String, String> {
     is_device.then(|| path.to_owned()).ok_or_else(|| format!("`{path}` is not a device: it must be a path below /dev/"))
 }
 
-fn given(path: &str, content: &Content, secrets: &TaskSecrets, around: &Surroundings) -> Result<GivenFile, String> {
+fn given(path: &str, content: &TextOrSecret, secrets: &TaskSecrets, around: &ContainerOptions) -> Result<DeclaredFile, String> {
     let bytes = secret::bytes_of(content, secrets).ok_or_else(|| format!("the secret for {path} is missing"))?;
-    Ok(GivenFile { path: inside(path)?, bytes: bytes.to_vec(), rights: around.files.get(path).copied().unwrap_or_default() })
+    Ok(DeclaredFile { path: inside(path)?, bytes: bytes.to_vec(), rights: around.files.get(path).copied().unwrap_or_default() })
 }

@@ -4,7 +4,7 @@ use super::volumes::folders::names_of;
 use disco_model::{
     projects::{builds::CACHE, key_socket},
     services::{
-        container::{ContainerSpec, Filling, ImageConfig, Mount, MountSource, Part},
+        container::{ContainerSpec, ImageConfig, Mount, MountContent, MountSource, VolumePart},
         service::single_of,
         task::TaskOrder,
     },
@@ -15,23 +15,23 @@ use std::collections::BTreeMap;
 
 /// A folder or file from outside of the image.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Attached {
+pub(super) struct PlannedMount {
     #[n(0)]
-    pub source: Source,
+    pub source: MountOrigin,
     #[n(1)]
     pub path: String,
     #[n(2)]
     pub read_only: bool,
     #[n(3)]
-    pub content: Content,
+    pub content: VolumeContent,
     /// The volumes that are copied into this one first, each with the folder that gets its files.
     #[n(4)]
-    pub merges: Vec<(Source, String)>,
+    pub merges: Vec<(MountOrigin, String)>,
 }
 
 /// What a volume gets.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) enum Content {
+pub(super) enum VolumeContent {
     /// A new one gets what the image has at the mount's path.
     #[n(0)]
     Image,
@@ -44,7 +44,7 @@ pub(super) enum Content {
     #[n(3)]
     Part {
         #[n(0)]
-        part: Part,
+        part: VolumePart,
         /// As written in cluster.js.
         #[n(1)]
         written: String,
@@ -58,7 +58,7 @@ pub(super) enum Content {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub(super) enum Source {
+pub(super) enum MountOrigin {
     #[n(0)]
     Volume {
         #[n(0)]
@@ -84,7 +84,7 @@ pub(super) enum Source {
 
 /// The ended container whose files go into volumes of this one.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Earlier {
+pub(super) struct PreviousContainer {
     /// Its task's folder.
     #[n(0)]
     pub folder: String,
@@ -97,51 +97,52 @@ pub(super) struct Earlier {
 }
 
 /// Returns all mounts, sorted so that outer folders come before the folders inside them.
-pub(super) fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &TaskOrder) -> Result<Vec<Attached>, String> {
-    let own = |path| Ok(Attached { source: Source::Image, path, read_only: false, content: Content::Nothing, merges: Vec::new() });
+pub(super) fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &TaskOrder) -> Result<Vec<PlannedMount>, String> {
+    let own =
+        |path| Ok(PlannedMount { source: MountOrigin::Image, path, read_only: false, content: VolumeContent::Nothing, merges: Vec::new() });
     // What the image asks for comes first. If a link makes it the same place as a declared mount, the declared one then covers it.
-    let (of_image, declared): (Vec<_>, Vec<_>) = container.mounts.iter().partition(|mount| mount.filling == Some(Filling::OfImage));
+    let (of_image, declared): (Vec<_>, Vec<_>) = container.mounts.iter().partition(|mount| mount.filling == Some(MountContent::OfImage));
     let mounts = of_image.into_iter().chain(declared).map(|mount| attached(mount, order));
     let mut all = uncovered(&image.volumes, container).into_iter().map(own).chain(mounts).collect::<Result<Vec<_>, String>>()?;
     if order.spec.builds_on.is_some() {
         // It lies among the volumes, under a name that no project can have. The cluster has no record of it.
-        let source = Source::Volume { project: "~builds".into(), name: "cache".into() };
-        all.push(Attached { source, path: CACHE.into(), read_only: false, content: Content::Nothing, merges: Vec::new() });
+        let source = MountOrigin::Volume { project: "~builds".into(), name: "cache".into() };
+        all.push(PlannedMount { source, path: CACHE.into(), read_only: false, content: VolumeContent::Nothing, merges: Vec::new() });
     }
     if order.spec.key_access().is_some() || order.spec.mounts_docker_socket() {
-        let (source, path) = (Source::KeySocket(order.number.0), key_socket::INSIDE.into());
-        all.push(Attached { source, path, read_only: true, content: Content::Nothing, merges: Vec::new() });
+        let (source, path) = (MountOrigin::KeySocket(order.number.0), key_socket::INSIDE.into());
+        all.push(PlannedMount { source, path, read_only: true, content: VolumeContent::Nothing, merges: Vec::new() });
     }
     all.sort_by_key(|one| one.path.split('/').count());
     Ok(all)
 }
 
-fn attached(mount: &Mount, order: &TaskOrder) -> Result<Attached, String> {
-    let volume = |full: &str, number| names_of(full, number).map(|(project, name)| Source::Volume { project, name });
+fn attached(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
+    let volume = |full: &str, number| names_of(full, number).map(|(project, name)| MountOrigin::Volume { project, name });
     let number = |full: &str| order.spec.data().zip(&order.volumes).find(|(name, _)| *name == full).map(|(_, number)| *number);
     let own = |full: &str| volume(full, number(full));
     let (source, content) = match &mount.source {
-        MountSource::Volume(full) if mount.filling == Some(Filling::Nothing) => (own(full)?, Content::Nothing),
-        MountSource::Volume(full) => (own(full)?, Content::Image),
-        MountSource::Node(path) if path.starts_with('/') => (Source::Node(path.clone()), Content::Nothing),
+        MountSource::Volume(full) if mount.filling == Some(MountContent::Nothing) => (own(full)?, VolumeContent::Nothing),
+        MountSource::Volume(full) => (own(full)?, VolumeContent::Image),
+        MountSource::Node(path) if path.starts_with('/') => (MountOrigin::Node(path.clone()), VolumeContent::Nothing),
         MountSource::Node(path) => return Err(format!("`{path}` is not a path on the node: it must begin with `/`")),
-        MountSource::Nfs(share) => (Source::Nfs(share.clone()), Content::Nothing),
+        MountSource::Nfs(share) => (MountOrigin::Nfs(share.clone()), VolumeContent::Nothing),
         MountSource::Local(files) => match (&files.volume, &files.part, files.packed.map(|packed| packed.layer.hex())) {
             (Some(full), Some(part), layer) => {
                 let overwrite = part.overwrite.filter(|agreed| number(full) <= Some(agreed.newest_volume));
                 let service = single_of(&order.service).unwrap_or(&order.service).to_owned();
-                let part = Part { below: below(&part.below)?, overwrite, ..(**part).clone() };
-                (own(full)?, Content::Part { part, written: files.written_path().to_owned(), layer, service })
+                let part = VolumePart { below: below(&part.below)?, overwrite, ..(**part).clone() };
+                (own(full)?, VolumeContent::Part { part, written: files.written_path().to_owned(), layer, service })
             }
-            (Some(full), None, layer) => (own(full)?, layer.map_or(Content::Image, Content::Once)),
-            (None, _, Some(layer)) => (Source::Layer(layer), Content::Nothing),
+            (Some(full), None, layer) => (own(full)?, layer.map_or(VolumeContent::Image, VolumeContent::Once)),
+            (None, _, Some(layer)) => (MountOrigin::Layer(layer), VolumeContent::Nothing),
             (None, _, None) => return Err(format!("the content of {} is missing", files.path)),
         },
     };
     let merges = order.merges.iter().filter(|merge| mount.source.volume() == Some(&merge.into));
     let merges =
         merges.map(|merge| Ok((volume(&merge.from, Some(merge.from_number))?, below(&merge.below)?))).collect::<Result<_, String>>()?;
-    Ok(Attached { source, path: inside(&mount.path)?, read_only: mount.read_only, content, merges })
+    Ok(PlannedMount { source, path: inside(&mount.path)?, read_only: mount.read_only, content, merges })
 }
 
 fn below(path: &str) -> Result<String, String> {

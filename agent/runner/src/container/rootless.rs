@@ -4,7 +4,7 @@
 //! (Linux 5.11) and may make all other namespaces. `relay` connects the network.
 
 use super::{
-    channel::{self, Errand},
+    channel::{self, ChildCommand},
     helper,
 };
 use crate::error::{RunnerError, cannot};
@@ -13,7 +13,7 @@ use disco_os::{
     syscall,
     syscall::{HeldChild, wait_for},
     user_namespace,
-    user_namespace::{Ids, NEW_USER},
+    user_namespace::{IdRanges, NEW_USER},
 };
 use futures_lite::future::block_on;
 use rustix::{
@@ -50,7 +50,7 @@ pub fn check(folder: &Path) -> Result<(), NoContainers> {
     // Only one thread at a time: all use the same folder.
     let mut is_fine = IS_FINE.lock().unwrap_or_else(PoisonError::into_inner);
     if syscall::effective_uid() != 0 && !*is_fine {
-        let tried = Ids::find()
+        let tried = IdRanges::find()
             .map_err(RunnerError::from)
             .and_then(|ids| try_in(folder, &ids).map_err(|why| user_namespace::forbidden().map_or(why, RunnerError::Other)));
         tried.map_err(|why| NoContainers { why })?;
@@ -59,7 +59,7 @@ pub fn check(folder: &Path) -> Result<(), NoContainers> {
     Ok(())
 }
 
-fn try_in(folder: &Path, ids: &Ids) -> Result<(), RunnerError> {
+fn try_in(folder: &Path, ids: &IdRanges) -> Result<(), RunnerError> {
     fs::create_dir_all(folder).map_err(cannot(format!("make the folder {}", folder.display())))?;
     let (program, control) = helper::program(NAMESPACES.cast_unsigned(), false)?;
     let null = File::options().read(true).write(true).open("/dev/null").map_err(cannot("open /dev/null"))?;
@@ -68,7 +68,7 @@ fn try_in(folder: &Path, ids: &Ids) -> Result<(), RunnerError> {
     ids.give(pid)?;
     child.release().map_err(|failure| cannot("start a container")(failure.source))?;
     drop(program);
-    let sent = channel::send(&control, &Errand::Try(folder.to_string_lossy().into_owned()));
+    let sent = channel::send(&control, &ChildCommand::Try(folder.to_string_lossy().into_owned()));
     let answer = block_on(channel::answer(control));
     wait_for(pid);
     answer.and_then(|()| sent.map_err(cannot("start a container")))

@@ -2,18 +2,18 @@
 
 use super::{
     channel,
-    channel::Errand,
+    channel::ChildCommand,
     helper,
     netlink::namespace::{inside, network_of},
     network::{
         attachment,
         attachment::{address_of, connect, doors_of, reserve, spread},
         cleanup,
-        switch::{Plug, SharedSwitch},
-        tables::Door,
-        veth::{GATEWAY, Link},
+        switch::{SharedSwitch, SwitchPort},
+        tables::PortMapping,
+        veth::{GATEWAY, HostInterface},
     },
-    plan::{Network, Places, Plan},
+    plan::{ContainerPlan, HostPaths, Network},
     relay,
     rootfs::hand_over,
     terminal,
@@ -23,7 +23,7 @@ use crate::{
     error::{RunnerError, cannot},
     record::{TAKES_OVER, TaskFile, TaskNetwork},
     setup::{
-        context::{Means, Request, Stage, Started, unrecorded},
+        context::{RunnerContext, StartRequest, StartedTask, TaskResources, unrecorded},
         link_wait::{give_up, until_open},
         ports,
     },
@@ -76,18 +76,18 @@ impl Drop for Builder {
 
 /// A container that the runner's child process is still building. Everything else is done: the container has a record and a network. If
 /// this value is dropped, the child ends.
-pub(crate) struct Building {
+pub(crate) struct PendingContainer {
     child: Builder,
     control: UnixStream,
     task: TaskFile,
-    means: Means,
+    means: RunnerContext,
     /// The build order, which is sent to the child when the task's volumes are ready. `None` if it has been sent already.
-    errand: Option<Errand>,
+    errand: Option<ChildCommand>,
     /// The full name, the number and the path of each volume.
     volumes: Vec<(String, u64, PathBuf)>,
 }
 
-impl Building {
+impl PendingContainer {
     /// Waits until the image's program runs. This can take seconds, for example if a large volume is being filled. `opened`: gets a message
     /// when the task's links are open.
     ///
@@ -161,7 +161,7 @@ impl Building {
     }
 }
 
-fn tell(control: &UnixStream, errand: &Errand) -> Result<(), RunnerError> {
+fn tell(control: &UnixStream, errand: &ChildCommand) -> Result<(), RunnerError> {
     channel::send(control, errand).map_err(cannot("tell it what to build"))
 }
 
@@ -199,12 +199,12 @@ async fn let_run(
 /// A message for the user that says why the container cannot start. In that case, only its own files are left of the container.
 pub(crate) fn start(
     node: &NodeInfo,
-    means: &Means,
+    means: &RunnerContext,
     switch: &SharedSwitch,
-    request: Request,
+    request: StartRequest,
     mut before: Option<TaskFile>,
     taken: &BTreeSet<u16>,
-) -> Result<(Started, Building), RunnerError> {
+) -> Result<(StartedTask, PendingContainer), RunnerError> {
     let order = &request.order;
     let (Some(container), Some(image)) = (&order.spec.container, &request.image) else {
         return Err("the configuration of its image is missing".into());
@@ -239,7 +239,7 @@ pub(crate) fn start(
         order.spec.ports.iter_mut().for_each(|spec| spec.port = ports[&spec.port]);
         order
     });
-    let mut plan = Plan::new(
+    let mut plan = ContainerPlan::new(
         image,
         with_free_ports.as_ref().unwrap_or(order),
         &request.secrets,
@@ -278,7 +278,7 @@ pub(crate) fn start(
     }
 
     plan.root.before = hand_over::earlier(&means.tasks, order)?;
-    let mut stage = Stage::set(means, order, request.restarts, None)?;
+    let mut stage = TaskResources::set(means, order, request.restarts, None)?;
     plan.process.nice = stage.nice(&order.spec);
     if let Some(max) = container.pids_max
         && !stage.limit_processes(means, max)
@@ -294,10 +294,10 @@ pub(crate) fn start(
     let doors = doors_of(&order.spec, &ports, host);
     let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors, order, shared).and_then(|(child, control, link)| {
         if let Some(address) = request.order.address.filter(|_| !plan.root.is_rootless) {
-            let plug = Plug { pid: child.0.unwrap_or_default(), address, doors };
+            let plug = SwitchPort { pid: child.0.unwrap_or_default(), address, doors };
             switched = Some(attachment::plug_in(switch, &stage, &request.order, plug, host)?);
         }
-        let mut errand = Some(Errand::Build(Box::new(plan)));
+        let mut errand = Some(ChildCommand::Build(Box::new(plan)));
         // Files are taken over only into a folder with a record. The next runner would delete any other.
         let has_data = !volumes.is_empty() || !request.order.had_data.is_empty() || request.order.spec.host_paths().next().is_some();
         let is_ready = !has_data && request.order.follows.is_empty();
@@ -317,10 +317,10 @@ pub(crate) fn start(
             cleanup::clean(&mut task);
             return Err(why);
         }
-        Ok((task.clone(), process, reserved, Building { child, control, task, means: means.clone(), errand, volumes }))
+        Ok((task.clone(), process, reserved, PendingContainer { child, control, task, means: means.clone(), errand, volumes }))
     });
     match begun {
-        Ok((task, process, reserved, building)) => Ok((Started { task, process, output: stage.output, reserved }, building)),
+        Ok((task, process, reserved, building)) => Ok((StartedTask { task, process, output: stage.output, reserved }, building)),
         Err(why) => {
             stage.strike(means);
             Err(why)
@@ -330,14 +330,14 @@ pub(crate) fn start(
 
 /// Forks the child, and gives it a network. `wanted` is the preferred number for the network interface.
 fn begin(
-    stage: &mut Stage,
-    plan: &mut Plan,
+    stage: &mut TaskResources,
+    plan: &mut ContainerPlan,
     namespaces: i32,
     (host, wanted): (IpAddr, u16),
-    doors: &[Door],
+    doors: &[PortMapping],
     order: &TaskOrder,
     shared: Option<File>,
-) -> Result<(Builder, UnixStream, Option<Link>), RunnerError> {
+) -> Result<(Builder, UnixStream, Option<HostInterface>), RunnerError> {
     let tty = plan.root.surroundings.tty;
     if tty {
         terminal::connect(stage)?;
@@ -360,7 +360,7 @@ fn begin(
         Network::Node | Network::Off => None,
         Network::Member(_) if !plan.root.is_rootless => None,
         Network::Own { address, address_6 } => {
-            let link = Link::connect_container(&network_of(pid).map_err(cannot("find its network"))?, wanted, host)?;
+            let link = HostInterface::connect_container(&network_of(pid).map_err(cannot("find its network"))?, wanted, host)?;
             (*address, *address_6) = (link.address.octets(), link.address_6.map(|address| address.octets()));
             Some(link)
         }
@@ -377,11 +377,11 @@ fn runner_of(task: &Path) -> &Path {
     task.parent().unwrap_or(task)
 }
 
-fn places(means: &Means, task: &Path, node: &NodeInfo) -> Places {
+fn places(means: &RunnerContext, task: &Path, node: &NodeInfo) -> HostPaths {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let runner = runner_of(task);
     let volumes = text(&folders::folder_of(runner, node.cluster));
-    Places {
+    HostPaths {
         runner: text(runner),
         task: text(task),
         own: means.own.iter().map(|path| text(path)).collect(),

@@ -5,12 +5,12 @@
 //! copies the output to the task's log, and ends when the container has ended.
 
 use super::{
-    channel::{self, Errand},
+    channel::{self, ChildCommand},
     helper,
 };
 use crate::{
     error::{RunnerError, cannot},
-    setup::context::Stage,
+    setup::context::TaskResources,
 };
 use disco_os::{
     syscall,
@@ -24,14 +24,14 @@ use rustix::{
 use std::{convert::Infallible, fs::File, io, process::exit};
 
 /// Makes a terminal for the task's program, and starts the process that reads it.
-pub(super) fn connect(stage: &mut Stage) -> Result<(), RunnerError> {
+pub(super) fn connect(stage: &mut TaskResources) -> Result<(), RunnerError> {
     let (ours, theirs) = open().map_err(cannot("make its terminal"))?;
     let (program, control) = helper::beside()?;
     let child = stage.fork_beside(&program, Some(&ours))?;
     let pid = child.pid;
     child.release().map_err(|failure| cannot("start the reader of its terminal")(failure.source))?;
     drop(program);
-    let sent = channel::send(&control, &Errand::Terminal).map_err(cannot("start the reader of its terminal"));
+    let sent = channel::send(&control, &ChildCommand::Terminal).map_err(cannot("start the reader of its terminal"));
     drop(control);
     // The reader continues in the background, and is no longer a child of this process.
     wait_for(pid);

@@ -1,8 +1,8 @@
 //! Tests of the plan that results from a declaration and an image.
 
 use super::{
-    plan::{Network, Plan},
-    planned_mounts::Source,
+    plan::{ContainerPlan, Network},
+    planned_mounts::MountOrigin,
     security::capabilities,
     volumes::folders::NO_PROJECT,
 };
@@ -29,7 +29,7 @@ fn image() -> ImageConfig {
     ImageConfig { layers, entrypoint: words("/entry"), command: words("serve all"), ..ImageConfig::default() }
 }
 
-fn plan(image: &ImageConfig, change: impl FnOnce(&mut ServiceSpec, &mut ContainerSpec)) -> Result<Plan, String> {
+fn plan(image: &ImageConfig, change: impl FnOnce(&mut ServiceSpec, &mut ContainerSpec)) -> Result<ContainerPlan, String> {
     let mut spec = ServiceSpec::default();
     let mut container = ContainerSpec::new(Image { name: "app:1".into(), digest: None });
     change(&mut spec, &mut container);
@@ -43,7 +43,7 @@ fn plan(image: &ImageConfig, change: impl FnOnce(&mut ServiceSpec, &mut Containe
         volumes_device: None,
         share: Default::default(),
     };
-    Plan::new(image, &order, &TaskSecrets::default(), &container, &node, "machine")
+    ContainerPlan::new(image, &order, &TaskSecrets::default(), &container, &node, "machine")
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_variable_of_the_declaration_replaces_that_of_the_image() {
 #[test]
 fn user_and_folder_come_from_the_image_unless_they_are_declared() {
     let image = ImageConfig { user: "postgres".into(), cwd: "/data".into(), ..image() };
-    let of = |made: Result<Plan, String>| made.map(|plan| (plan.process.user, plan.process.cwd));
+    let of = |made: Result<ContainerPlan, String>| made.map(|plan| (plan.process.user, plan.process.cwd));
     assert_eq!(of(plan(&image, |_, _| {})), Ok(("postgres".into(), "/data".into())));
     let declared = plan(&image, |spec, _| (spec.user, spec.cwd) = (Some("0:0".into()), Some("/srv".into())));
     assert_eq!(of(declared), Ok(("0:0".into(), "/srv".into())));
@@ -107,8 +107,8 @@ fn mounts_are_checked_and_the_outer_ones_come_first() {
         container.read_only = true;
     });
     let found = made.expect("it is complete").root.mounts;
-    let named = |project: &str, name: &str| Source::Volume { project: project.into(), name: name.into() };
-    let expected = [(Source::Image, "/cache"), (named(NO_PROJECT, "top"), "/data"), (named("blog", "db"), "/data/inner")];
+    let named = |project: &str, name: &str| MountOrigin::Volume { project: project.into(), name: name.into() };
+    let expected = [(MountOrigin::Image, "/cache"), (named(NO_PROJECT, "top"), "/data"), (named("blog", "db"), "/data/inner")];
     assert_eq!(
         found.into_iter().map(|one| (one.source, one.path)).collect::<Vec<_>>(),
         expected.map(|(source, path)| (source, path.into()))

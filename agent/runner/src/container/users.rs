@@ -1,6 +1,6 @@
 //! Finds the user of a container in the image's own /etc/passwd and /etc/group. The rules are Docker's.
 
-use super::plan::Process;
+use super::plan::ProcessPlan;
 use crate::error::{RunnerError, cannot};
 use disco_os::plain_file;
 use std::{io::ErrorKind, path::Path};
@@ -10,7 +10,7 @@ const USERS_BYTES_MAX: u64 = 1 << 20;
 
 /// The user and groups that a container's program runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Who {
+pub(super) struct ProcessUser {
     pub uid: u32,
     pub gid: u32,
     /// All groups of the user, including `gid`.
@@ -18,12 +18,12 @@ pub(super) struct Who {
     pub home: String,
 }
 
-impl Who {
+impl ProcessUser {
     /// Finds the program's user in the container's files. Call it after `pivot_root`.
     ///
     /// # Errors
     /// A message for the user.
-    pub(super) fn of(process: &Process) -> Result<Who, RunnerError> {
+    pub(super) fn of(process: &ProcessPlan) -> Result<ProcessUser, RunnerError> {
         let read = |path| match plain_file::read(Path::new(path), USERS_BYTES_MAX) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(cannot(format!("read the image's {path}"))(error)),
             read => Ok(String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()),
@@ -48,7 +48,7 @@ impl Who {
 ///
 /// # Errors
 /// The files do not contain that name. The error is a message for the user.
-pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<Who, String> {
+pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<ProcessUser, String> {
     let (user, named_group) = wanted.split_once(':').map_or((wanted, None), |(user, group)| (user, Some(group)));
     let user = if user.is_empty() { "0" } else { user };
     // name:password:uid:gid:comment:home:shell (passwd(5))
@@ -68,7 +68,7 @@ pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<Who, Strin
     if let Some(name) = named_group.filter(|name| !name.is_empty()) {
         let number = groups.iter().find(|fields| is_of(name, fields[0], fields[2])).map_or(name, |fields| fields[2]);
         let gid = number.parse().map_err(|_| missing("group", name, "/etc/group"))?;
-        return Ok(Who { uid, gid, groups: vec![gid], home });
+        return Ok(ProcessUser { uid, gid, groups: vec![gid], home });
     }
     let gid = known.as_ref().and_then(|fields| fields[3].parse().ok()).unwrap_or(0);
     let mut belongs = vec![gid];
@@ -77,7 +77,7 @@ pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<Who, Strin
         let listed = groups.iter().filter(lists).filter_map(|fields| fields[2].parse::<u32>().ok());
         belongs.extend(listed.filter(|other| *other != gid));
     }
-    Ok(Who { uid, gid, groups: belongs, home })
+    Ok(ProcessUser { uid, gid, groups: belongs, home })
 }
 
 /// Whether an entry matches `wanted`. A number is always compared with the entry's id, even if some entry has that number as its name.
@@ -93,7 +93,7 @@ mod tests {
     fn users_and_groups_are_those_of_the_image() {
         let passwd = "root:x:0:0:root:/root:/bin/sh\nbroken\npostgres:x:70:70::/var/lib/postgresql:/bin/sh\n5:x:33:33::/five:/bin/sh\n";
         let group = "root:x:0:root\ntls:x:50:mail,postgres\npostgres:x:70:\nbare:x:90\n";
-        let who = |uid, gid, groups: &[u32], home: &str| Ok(Who { uid, gid, groups: groups.to_vec(), home: home.into() });
+        let who = |uid, gid, groups: &[u32], home: &str| Ok(ProcessUser { uid, gid, groups: groups.to_vec(), home: home.into() });
         let cases = [
             ("", who(0, 0, &[0], "/root")),
             ("0", who(0, 0, &[0], "/root")),

@@ -5,7 +5,7 @@
 //! services.
 
 use super::{
-    files::{FOLDER, Files},
+    files::{FOLDER, RemoteRepository},
     fill::fill,
     message::{ChildOrder, FromChild},
     node_folder::NodeFolder,
@@ -15,7 +15,7 @@ use crate::{
     error::{RunnerError, cannot},
     storage::{COPY_LOCK, beside, look, loop_volume},
 };
-use disco_copies::{Options, Place, Secret, Share};
+use disco_copies::{CheckSample, CopyOptions, RepositorySecret, RepositoryStorage};
 use disco_model::{
     base::limits::{COPY_SPOOL_BYTES_MAX, COPY_UNASKED_BYTES_MAX},
     services::runner::VolumeData,
@@ -59,7 +59,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     }
     let (mut stream, mut runner) = (UnixStream::from(files), UnixStream::from(runner));
     let Ok(Some(order)) = receive::<ChildOrder>(&mut stream) else { return ExitCode::FAILURE };
-    let mut files = Files::new(stream, order.reports_progress);
+    let mut files = RemoteRepository::new(stream, order.reports_progress);
     let outcome = carry_out(&order, &path, NodeFolder::from_arguments(arguments), &mut files, &mut runner);
     let outcome = outcome.map_err(String::from).unwrap_or_else(|why| match files.is_full {
         _ if files.must_give_way() => CopyOutcome::Busy,
@@ -76,10 +76,10 @@ fn carry_out(
     order: &ChildOrder,
     path: &Path,
     of_node: Option<NodeFolder>,
-    files: &mut Files,
+    files: &mut RemoteRepository,
     runner: &mut UnixStream,
 ) -> Result<CopyOutcome, RunnerError> {
-    let secret = Secret(order.secret.as_bytes().try_into().map_err(|_| "the secret of the repository has a wrong length")?);
+    let secret = RepositorySecret(order.secret.as_bytes().try_into().map_err(|_| "the secret of the repository has a wrong length")?);
     let around = path.parent().ok_or("the volume has no folder")?;
     // Only one process at a time may work on a volume.
     let lock = File::create(beside(path, COPY_LOCK)).map_err(cannot("lock the volume"))?;
@@ -119,7 +119,7 @@ fn carry_out(
         let _ = syscall::lower_priority(if on { 0 } else { NICE });
         ask_runner(runner, on, order.pause_ms)
     };
-    let options = Options {
+    let options = CopyOptions {
         spool: around.to_owned(),
         spool_bytes_max: (room / 4).min(COPY_SPOOL_BYTES_MAX),
         host: "disco".into(),
@@ -130,7 +130,7 @@ fn carry_out(
     };
     disco_copies::create(files, &secret).map_err(|error| files.failed(&error))?;
     let copied = disco_copies::copy(files, &secret, &[(FOLDER, path)], &options, &mut pause).map_err(|error| files.failed(&error))?;
-    let share = order.share.map(|(first, count)| Share { first, count, written: std::mem::take(&mut files.written) });
+    let share = order.share.map(|(first, count)| CheckSample { first, count, written: std::mem::take(&mut files.written) });
     files.begin(CopyStage::Checking);
     let read = disco_copies::read_back(files, &secret, order.is_to_prove.then_some(&*copied.snapshot), share.as_ref());
     read.map_err(|error| format!("the copy cannot be read back: {}", files.failed(&error)))?;
@@ -153,7 +153,7 @@ fn carry_out(
 
 /// Checks the volume's size if the repository has no snapshot yet. Fails if the volume needs more than half of the keeper's free space.
 /// Also fails if this is the first copy of a large volume and the user has not requested it.
-fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), RunnerError> {
+fn check_size(order: &ChildOrder, path: &Path, files: &mut RemoteRepository) -> Result<(), RunnerError> {
     let unreached = || cannot("reach the copies");
     if !files.list("snapshots").map_err(unreached())?.is_empty() {
         return Ok(());

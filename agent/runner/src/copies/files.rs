@@ -1,8 +1,8 @@
 //! How the copying process reaches a repository: it sends each request over a socket, and the leader passes it on to the keeper.
 
-use super::message::{FileAnswer, FileAsk, FromChild, PIECE_BYTES, PROGRESS_EVERY};
+use super::message::{FileAnswer, FileRequest, FromChild, PIECE_BYTES, PROGRESS_EVERY};
 use crate::{copies::process::memory_bytes_max, storage::is_awaited};
-use disco_copies::{Error, GET_BYTES_MAX, Place};
+use disco_copies::{Error, GET_BYTES_MAX, RepositoryStorage};
 use disco_model::{
     base::error_chain::with_causes,
     services::runner::VolumeData,
@@ -20,7 +20,7 @@ use std::{
 pub(super) const FOLDER: &str = "data";
 
 /// The files of the repository, on another node or in a bucket.
-pub struct Files {
+pub struct RemoteRepository {
     pub stream: UnixStream,
     /// The keeper has too little room.
     pub is_full: bool,
@@ -35,11 +35,11 @@ pub struct Files {
     report_at: Option<Instant>,
 }
 
-impl Files {
-    pub fn new(stream: UnixStream, reports_progress: bool) -> Files {
+impl RemoteRepository {
+    pub fn new(stream: UnixStream, reports_progress: bool) -> RemoteRepository {
         let progress = CopyProgress { stage: CopyStage::Copying, done_bytes: 0, bytes: 0 };
         let report_at = reports_progress.then(Instant::now);
-        Files { stream, is_full: false, is_damaged: false, lock: None, written: Vec::new(), progress, report_at }
+        RemoteRepository { stream, is_full: false, is_damaged: false, lock: None, written: Vec::new(), progress, report_at }
     }
 
     pub(super) fn will_copy(&mut self, data: &VolumeData) {
@@ -62,7 +62,7 @@ impl Files {
         with_causes(error)
     }
 
-    fn ask(&mut self, ask: FileAsk) -> io::Result<()> {
+    fn ask(&mut self, ask: FileRequest) -> io::Result<()> {
         if self.must_give_way() {
             return Err(io::Error::other("the volume is being resized or moved"));
         }
@@ -74,7 +74,7 @@ impl Files {
     /// # Errors
     /// The keeper fails, or cannot be reached.
     pub fn room(&mut self) -> io::Result<u64> {
-        self.ask(FileAsk::Room)?;
+        self.ask(FileRequest::Room)?;
         let mut room = 0;
         while let Some(part) = self.next()? {
             if let FileAnswer::Room(bytes) = part {
@@ -103,26 +103,26 @@ fn check_length(length: u64, max: u64) -> io::Result<()> {
     if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the copies sent too much data")) } else { Ok(()) }
 }
 
-impl Place for Files {
+impl RepositoryStorage for RemoteRepository {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
-        self.ask(FileAsk::Put { name: name.into(), length })?;
+        self.ask(FileRequest::Put { name: name.into(), length })?;
         let mut left = length;
         while left > 0 {
             let mut piece = vec![0; left.min(PIECE_BYTES as u64) as usize];
             if let Err(error) = content.read_exact(&mut piece) {
-                self.ask(FileAsk::Data(Vec::new()))?;
+                self.ask(FileRequest::Data(Vec::new()))?;
                 // Discard the keeper's answer, which only says that the file is incomplete.
                 let _ = self.next();
                 return Err(error);
             }
             left -= piece.len() as u64;
-            self.ask(FileAsk::Data(piece))?;
+            self.ask(FileRequest::Data(piece))?;
         }
         self.next().map(|_| self.written.push((name.into(), length)))
     }
 
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
-        self.ask(FileAsk::Get { name: name.into(), from, length })?;
+        self.ask(FileRequest::Get { name: name.into(), from, length })?;
         let mut bytes = Vec::with_capacity(length.min(GET_BYTES_MAX) as usize);
         while let Some(part) = self.next()? {
             if let FileAnswer::Data(piece) = part {
@@ -134,7 +134,7 @@ impl Place for Files {
     }
 
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
-        self.ask(FileAsk::List(folder.into()))?;
+        self.ask(FileRequest::List(folder.into()))?;
         let (mut files, mut bytes, bytes_max) = (Vec::new(), 0, memory_bytes_max());
         while let Some(part) = self.next()? {
             if let FileAnswer::Files(some) = part {
@@ -147,7 +147,7 @@ impl Place for Files {
     }
 
     fn delete(&mut self, name: &str) -> io::Result<()> {
-        self.ask(FileAsk::Delete(name.into()))?;
+        self.ask(FileRequest::Delete(name.into()))?;
         self.next().map(|_| self.written.retain(|(other, _)| other != name))
     }
 

@@ -4,14 +4,14 @@
 //! stays there between orders, and after most failures. One rename finishes it.
 
 use super::{
-    files::{FOLDER, Files},
+    files::{FOLDER, RemoteRepository},
     message::ChildOrder,
 };
 use crate::{
     error::{RunnerError, cannot},
     storage::{LOST, beside, loop_volume, prepare_unfinished},
 };
-use disco_copies::{Error, Place, Secret, Unfinished, is_name};
+use disco_copies::{Error, RepositorySecret, RepositoryStorage, UnfinishedRestore, is_name};
 use disco_model::{
     base::units,
     volumes::{
@@ -35,8 +35,8 @@ pub(super) fn fill(
     order: &ChildOrder,
     snapshot: &str,
     path: &Path,
-    files: &mut Files,
-    secret: &Secret,
+    files: &mut RemoteRepository,
+    secret: &RepositorySecret,
 ) -> Result<CopyOutcome, RunnerError> {
     let lost = (order.may_lack_files && !order.is_standby).then(|| beside(path, LOST));
     // If the volume has its file system already, the work is done in there.
@@ -86,19 +86,19 @@ impl Work<'_> {
     }
 
     /// Gives the unfinished volume its size, and mounts it if it has one.
-    fn open(&self) -> io::Result<Option<loop_volume::Mounted>> {
+    fn open(&self) -> io::Result<Option<loop_volume::DetachedMount>> {
         DirBuilder::new().recursive(true).mode(0o700).create(self.notes())?;
         prepare_unfinished(&self.volume(), self.size)?;
         self.size.map(|_| loop_volume::mount(&self.volume())).transpose()
     }
 
-    fn catch_up(&self, files: &mut Files, secret: &Secret, snapshot: &str) -> Result<(), RunnerError> {
+    fn catch_up(&self, files: &mut RemoteRepository, secret: &RepositorySecret, snapshot: &str) -> Result<(), RunnerError> {
         // The earlier data may be too large for a new size, or its file system may be damaged. It can be fetched again.
         let mounted = self.open().or_else(|_| self.delete().and_then(|()| self.open())).map_err(unwritten)?;
-        let (data, notes) = (mounted.as_ref().map_or_else(|| self.volume(), loop_volume::Mounted::data), self.notes());
+        let (data, notes) = (mounted.as_ref().map_or_else(|| self.volume(), loop_volume::DetachedMount::data), self.notes());
         let on_node = File::open(&self.folder).and_then(free_space::left).map_err(unwritten)?;
         let (_, inside) = free_space::size(data.parent().unwrap_or(&data)).map_err(unwritten)?;
-        let unfinished = Unfinished { data: &data, notes: &notes, room: on_node.min(inside) };
+        let unfinished = UnfinishedRestore { data: &data, notes: &notes, room: on_node.min(inside) };
         let list = self.lost.map(File::create).transpose().map_err(unwritten)?;
         // A move must go through all files, to count those without an owner.
         if self.is_move {
@@ -161,7 +161,7 @@ fn salvaged(lost: &Path) -> io::Result<CopyOutcome> {
 }
 
 /// Finds a snapshot's full id. For older snapshots, the cluster keeps only a prefix of the id.
-fn whole_id(files: &mut Files, beginning: &str) -> Result<String, RunnerError> {
+fn whole_id(files: &mut RemoteRepository, beginning: &str) -> Result<String, RunnerError> {
     if beginning == LATEST || is_name(&format!("snapshots/{beginning}")) {
         return Ok(beginning.to_owned());
     }

@@ -44,7 +44,7 @@ pub struct ChildOrder {
     /// This work is a step in moving the volume to another node.
     #[n(7)]
     pub is_move: bool,
-    /// How long the copy may pause the volume's services, as in `Backup::pause_ms`.
+    /// How long the copy may pause the volume's services, as in `VolumeBackupOptions::pause_ms`.
     #[n(8)]
     pub pause_ms: u64,
     #[n(9)]
@@ -106,7 +106,7 @@ impl ChildOrder {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FromChild {
     #[n(0)]
-    Ask(#[n(0)] FileAsk),
+    Ask(#[n(0)] FileRequest),
     /// The work has ended. This is the last message.
     #[n(1)]
     Over(#[n(0)] CopyOutcome),
@@ -115,9 +115,9 @@ pub enum FromChild {
     Progress(#[n(0)] CopyProgress),
 }
 
-/// A request about a repository's files. The operations are named after the methods of `disco_copies::Place`.
+/// A request about a repository's files. The operations are named after the methods of `disco_copies::RepositoryStorage`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum FileAsk {
+pub enum FileRequest {
     /// Store a file. Its content follows in `Data` messages. The answer is `Done`.
     #[n(0)]
     Put {

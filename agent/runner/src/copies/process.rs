@@ -53,7 +53,7 @@ pub(crate) async fn copy(
     of_node: Option<&str>,
     volume: u64,
     messages: &Sender<Message>,
-) -> io::Result<Option<syscall::Status>> {
+) -> io::Result<Option<syscall::ChildStatus>> {
     let (ours, theirs) = UnixStream::pair()?;
     let ours = Async::new(ours)?;
     let note = runner.join(format!("{volume}.{PAUSED}"));

@@ -6,17 +6,17 @@
 use super::probe;
 use crate::{
     message::Message,
-    record::{TaskFile, Tasks},
-    tasks::{exec, exec::Beside, open_ports},
+    record::{TaskFile, TaskRecords},
+    tasks::{exec, exec::ExecTarget, open_ports},
 };
 use async_channel::Sender;
 use disco_model::{
     projects::secret::TaskSecrets,
     services::{
-        container_options::Hook,
-        health::{Check, HealthLimits, HealthPlan},
+        container_options::LifecycleHook,
+        health::{HealthCheck, HealthLimits, HealthPlan},
         runner::ExecOrder,
-        task::{AwaitedPorts, Exit, TaskEvent, TaskNumber},
+        task::{AwaitedPorts, ProcessExit, TaskEvent, TaskNumber},
     },
 };
 use disco_os::helpers;
@@ -51,7 +51,7 @@ enum Plan {
 pub(crate) struct Checks {
     plan: Plan,
     /// They must succeed before the first check.
-    hooks: Vec<Hook>,
+    hooks: Vec<LifecycleHook>,
     /// The task's secrets, which a check command needs. `None` if an earlier runner started the task. The daemon must then send the secrets
     /// again.
     secrets: Option<TaskSecrets>,
@@ -79,7 +79,7 @@ impl Checks {
         let spec = &task.order.spec;
         let health = HealthPlan::of(spec.health.as_ref(), task.image.as_ref().and_then(|image| image.health.as_ref()));
         let hooks = spec.surroundings().and_then(|around| around.post_start.clone()).unwrap_or_default();
-        let runs_program = health.as_ref().is_some_and(|plan| matches!(plan.check, Check::Command(_))) || !hooks.is_empty();
+        let runs_program = health.as_ref().is_some_and(|plan| matches!(plan.check, HealthCheck::Command(_))) || !hooks.is_empty();
         let needs_none = !runs_program || spec.secrets().next().is_none();
         let plan = health
             .map(|plan| Plan::Health(plan, probe::Headers::of(spec)))
@@ -103,7 +103,7 @@ impl Checks {
     }
 
     /// Takes the result of a check. The first pass is recorded on the disk.
-    pub(crate) async fn note(&mut self, number: TaskNumber, passed: bool, tasks: &Tasks) {
+    pub(crate) async fn note(&mut self, number: TaskNumber, passed: bool, tasks: &TaskRecords) {
         if passed && !std::mem::replace(&mut self.passed, true) {
             let tasks = tasks.clone();
             if let Err(error) = helpers::unblock(move || tasks.set_passed(number, true)).await {
@@ -142,7 +142,7 @@ impl Checks {
 
 /// Reports every failed check. Reports a passed check only if it is the first success since a failure or since the task started.
 async fn keep_checking(
-    (plan, mut hooks): (Plan, Vec<Hook>),
+    (plan, mut hooks): (Plan, Vec<LifecycleHook>),
     (task, pid): (TaskNumber, Option<u32>),
     first_pause: Duration,
     secrets: TaskSecrets,
@@ -179,7 +179,7 @@ async fn keep_checking(
 
 /// Runs the hooks that have yet to succeed, and then one check. Returns `None` if no check can run now.
 async fn check(
-    (plan, hooks): (&Plan, &mut Vec<Hook>),
+    (plan, hooks): (&Plan, &mut Vec<LifecycleHook>),
     (task, pid): (TaskNumber, Option<u32>),
     secrets: &TaskSecrets,
     messages: &Sender<Message>,
@@ -196,7 +196,7 @@ async fn check(
         secrets: secrets.clone(),
         signal: None,
     };
-    while let Some(Hook { command, user }) = hooks.first() {
+    while let Some(LifecycleHook { command, user }) = hooks.first() {
         if let Err(why) = run(beside.clone().with_user(user.clone()).ok()?, order(command), HOOK_MAX).await? {
             return Some(Err(format!("`post_start` has failed: {why}")));
         }
@@ -208,15 +208,15 @@ async fn check(
     };
     let patience = Duration::from_millis(plan.timeout_ms);
     match &plan.check {
-        Check::Off => None,
-        Check::Command(command) => run(beside, order(command), patience).await,
-        Check::Tcp(port) => probe::tcp(beside, *port, patience).await,
-        Check::Http(request) => probe::http(beside, request, headers, patience).await,
+        HealthCheck::Off => None,
+        HealthCheck::Command(command) => run(beside, order(command), patience).await,
+        HealthCheck::Tcp(port) => probe::tcp(beside, *port, patience).await,
+        HealthCheck::Http(request) => probe::http(beside, request, headers, patience).await,
     }
 }
 
 /// Whether the ports accept the connections of other tasks and nodes. `pid`: see `Checks::pid`.
-async fn accept(awaited: &AwaitedPorts, pid: Option<u32>, beside: Beside) -> Option<Result<(), String>> {
+async fn accept(awaited: &AwaitedPorts, pid: Option<u32>, beside: ExecTarget) -> Option<Result<(), String>> {
     let (AwaitedPorts::All(ports) | AwaitedPorts::Any(ports)) = awaited;
     let mut open = Vec::new();
     if let Some(pid) = pid {
@@ -246,7 +246,7 @@ impl Drop for ExecOver<'_> {
 }
 
 /// Runs a program in the environment of the task. When this returns, none of its processes is left.
-async fn run(beside: Beside, order: ExecOrder, patience: Duration) -> Option<Result<(), String>> {
+async fn run(beside: ExecTarget, order: ExecOrder, patience: Duration) -> Option<Result<(), String>> {
     let over = beside.over.clone();
     let program = match helpers::unblock(move || exec::start(&beside, &order)).await {
         Ok(program) => program,
@@ -254,10 +254,10 @@ async fn run(beside: Beside, order: ExecOrder, patience: Duration) -> Option<Res
     };
     let (exit, output) = program.until_ended(patience, OUTPUT_BYTES, &over).await?;
     let what = match exit {
-        Some(Exit::Code(0)) => return Some(Ok(())),
-        Some(Exit::Code(code)) => format!("exit code {code}"),
-        Some(Exit::Signal(signal)) => format!("ended by signal {signal}"),
-        Some(Exit::Unknown) => "ended".into(),
+        Some(ProcessExit::Code(0)) => return Some(Ok(())),
+        Some(ProcessExit::Code(code)) => format!("exit code {code}"),
+        Some(ProcessExit::Signal(signal)) => format!("ended by signal {signal}"),
+        Some(ProcessExit::Unknown) => "ended".into(),
         None => format!("no result within {} ms", patience.as_millis()),
     };
     let said = probe::readable(&output);

@@ -3,7 +3,7 @@
 //! No helper process is needed. A socket stays in the network namespace in which it was created, even if a thread in another namespace uses
 //! it.
 
-use crate::tasks::{exec::Beside, open_ports};
+use crate::tasks::{exec::ExecTarget, open_ports};
 use disco_model::{
     network::public::is_wildcard,
     services::{health::HttpCheck, service::ServiceSpec},
@@ -29,12 +29,12 @@ use std::{
 const ANSWER_BYTES: usize = 256;
 
 /// Checks whether the task accepts a connection. Returns `None` if the check was cancelled because the runner's program is being replaced.
-pub(crate) async fn tcp(beside: Beside, port: u16, patience: Duration) -> Option<Result<(), String>> {
+pub(crate) async fn tcp(beside: ExecTarget, port: u16, patience: Duration) -> Option<Result<(), String>> {
     within(patience, beside, port, async |_, _| Ok(())).await
 }
 
 /// Opens a connection to a port of the task. Returns `None` if the attempt was cancelled because the runner's program is being replaced.
-pub(crate) async fn connection(beside: Beside, port: u16, patience: Duration) -> Option<Result<TcpStream, String>> {
+pub(crate) async fn connection(beside: ExecTarget, port: u16, patience: Duration) -> Option<Result<TcpStream, String>> {
     let keep = async |stream: Async<TcpStream>, _| stream.into_inner().map_err(|error| error.to_string());
     within(patience, beside, port, keep).await
 }
@@ -66,7 +66,7 @@ impl Headers {
 }
 
 /// Whether the task answers a GET request with a status from 200 to 399.
-pub(super) async fn http(beside: Beside, request: &HttpCheck, headers: &Headers, patience: Duration) -> Option<Result<(), String>> {
+pub(super) async fn http(beside: ExecTarget, request: &HttpCheck, headers: &Headers, patience: Duration) -> Option<Result<(), String>> {
     let answer = get(beside.clone(), request, (headers, true), patience).await?;
     // Some servers have the path only at their default host, which earlier releases have asked for.
     let is_refused = matches!(answer, Ok((Some(400..=499), _))) && headers.public_name.is_some();
@@ -84,7 +84,7 @@ fn is_good(status: Option<u16>) -> bool {
 
 /// Returns the status of the answer, and a sentence about it for the user.
 async fn get(
-    beside: Beside,
+    beside: ExecTarget,
     request: &HttpCheck,
     (headers, is_public): (&Headers, bool),
     patience: Duration,
@@ -119,7 +119,7 @@ fn status_of(answer: &[u8]) -> (Option<u16>, String) {
 
 async fn within<T>(
     patience: Duration,
-    beside: Beside,
+    beside: ExecTarget,
     port: u16,
     talk: impl AsyncFnOnce(Async<TcpStream>, SocketAddr) -> Result<T, String>,
 ) -> Option<Result<T, String>> {
@@ -146,7 +146,7 @@ async fn within<T>(
 }
 
 /// Makes a socket in the task's network. Returns the socket, and the address of the task's port in that network.
-fn open(beside: &Beside, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
+fn open(beside: &ExecTarget, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     let task = &beside.task;
     let family = |ip: IpAddr| if ip.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = move |ip| {

@@ -12,7 +12,7 @@ use async_channel::Sender;
 use disco_model::{
     network::link::link_address,
     services::{
-        runner::{LinkAnswer, LinkRequest, Resident},
+        runner::{LinkAnswer, LinkRequest, ResidentProcess},
         service::USER_INGRESS,
         task::TaskNumber,
     },
@@ -20,8 +20,8 @@ use disco_model::{
 use disco_os::{
     descriptor, frame, helpers,
     own_address::unbound,
-    port_holder::{self, Holder},
-    resident::{self, Home, Rank, compat::Inspected},
+    port_holder::{self, PortHolder},
+    resident::{self, ProcessFiles, ProcessRole, compat::InspectedProcess},
 };
 use futures_lite::AsyncReadExt;
 use rustix::net::{self, SocketType, sockopt};
@@ -52,9 +52,9 @@ pub(crate) async fn serve(
     let mut opens = None;
     let mut listeners = Vec::new();
     let answered = match request {
-        LinkRequest::Begin { folder, runner } => begin(Resident::Links, Rank::Current, folder, runner, daemon).await,
-        LinkRequest::BeginIngress { folder } => begin(Resident::Ingress, Rank::Current, folder, String::new(), daemon).await,
-        LinkRequest::BeginSuccessor { role, folder, runner } => begin(role, Rank::Successor, folder, runner, daemon).await,
+        LinkRequest::Begin { folder, runner } => begin(ResidentProcess::Links, ProcessRole::Current, folder, runner, daemon).await,
+        LinkRequest::BeginIngress { folder } => begin(ResidentProcess::Ingress, ProcessRole::Current, folder, String::new(), daemon).await,
+        LinkRequest::BeginSuccessor { role, folder, runner } => begin(role, ProcessRole::Successor, folder, runner, daemon).await,
         LinkRequest::BindUdp { address, only_ipv6 } => bind_udp(&address, only_ipv6),
         LinkRequest::ListenersOf { pid } => helpers::unblock(move || inspect(pid, daemon)?.listeners()).await.map(|found| {
             listeners = found;
@@ -112,8 +112,8 @@ async fn holder(address: &str, udp: bool, messages: &Sender<Message>) -> io::Res
     {
         return Ok((LinkAnswer::Done, None));
     }
-    Ok(match helpers::unblock(move || Holder::of(address, udp)).await {
-        None | Some(Holder::Disco(_)) => (LinkAnswer::Done, None),
+    Ok(match helpers::unblock(move || PortHolder::of(address, udp)).await {
+        None | Some(PortHolder::Disco(_)) => (LinkAnswer::Done, None),
         Some(other) => (LinkAnswer::Holder(other.to_string()), None),
     })
 }
@@ -137,9 +137,9 @@ async fn connect(task: TaskNumber, port: u16, messages: &Sender<Message>) -> io:
     Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket.into())))
 }
 
-async fn begin(role: Resident, rank: Rank, folder: String, runner: String, daemon: u32) -> io::Result<Answered> {
+async fn begin(role: ResidentProcess, rank: ProcessRole, folder: String, runner: String, daemon: u32) -> io::Result<Answered> {
     let start = move || {
-        Home { folder: Path::new(&folder), role }.start(
+        ProcessFiles { folder: Path::new(&folder), role }.start(
             rank,
             Path::new("/proc/self/exe"),
             resident::own_program()?.as_str(),
@@ -151,8 +151,8 @@ async fn begin(role: Resident, rank: Rank, folder: String, runner: String, daemo
 }
 
 /// The daemon gains no rights by this: it has started the processes of these two users, and may run programs in its tasks anyway.
-fn inspect(pid: u32, daemon: u32) -> io::Result<Inspected> {
-    Inspected::open(pid, &[daemon, USER_INGRESS])
+fn inspect(pid: u32, daemon: u32) -> io::Result<InspectedProcess> {
+    InspectedProcess::open(pid, &[daemon, USER_INGRESS])
 }
 
 fn open(task: &TaskFile, ports: &[(u8, u16)], listen: bool) -> io::Result<Answered> {

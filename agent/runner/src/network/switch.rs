@@ -10,7 +10,7 @@ use crate::{
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::{
-    network::{switch::SwitchOrder, table::Address},
+    network::{switch::SwitchOrder, table::Ipv4Address},
     services::runner::LinkAnswer,
 };
 use disco_os::{descriptor, frame, own_address::own_address, syscall};
@@ -33,7 +33,7 @@ const TROUBLE_AGAIN: Duration = Duration::from_secs(15);
 /// Serves `LinkRequest::Switch`.
 pub(crate) async fn serve(
     stream: &Async<UnixStream>,
-    own: Address,
+    own: Ipv4Address,
     host: String,
     switch: &SharedSwitch,
     messages: &Sender<Message>,
@@ -46,7 +46,7 @@ pub(crate) async fn serve(
 
 async fn follow(
     mut stream: &Async<UnixStream>,
-    own: Address,
+    own: Ipv4Address,
     host: String,
     switch: &SharedSwitch,
     messages: &Sender<Message>,

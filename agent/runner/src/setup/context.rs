@@ -1,7 +1,7 @@
 //! Prepares what every task needs before its process is forked: a folder, a pipe for its output and a control group. These steps are the
 //! same for containers and for programs that run directly on the node.
 
-use super::ports::Reserved;
+use super::ports::ReservedPorts;
 use crate::{
     cgroups::{
         groups,
@@ -9,7 +9,7 @@ use crate::{
     },
     error::{RunnerError, cannot},
     lease::NodeLease,
-    record::{TaskFile, Tasks, id_of},
+    record::{TaskFile, TaskRecords, id_of},
     task_logs::pipe,
 };
 use disco_model::{
@@ -36,8 +36,8 @@ const NICE: i32 = 10;
 
 /// What the runner needs to start tasks.
 #[derive(Clone)]
-pub(crate) struct Means {
-    pub tasks: Tasks,
+pub(crate) struct RunnerContext {
+    pub tasks: TaskRecords,
     pub cgroups: Option<Arc<Cgroups>>,
     pub users: Arc<Users>,
     /// Folders that belong to Disco itself. Containers may not mount them.
@@ -49,7 +49,7 @@ pub(crate) struct Means {
 
 /// The task to start, and how many times it was started before.
 #[derive(Debug)]
-pub(crate) struct Request {
+pub(crate) struct StartRequest {
     pub order: TaskOrder,
     pub restarts: u32,
     /// The secrets that `order` refers to. Never write them to the disk.
@@ -62,16 +62,16 @@ pub(crate) struct Request {
 
 /// A task whose process has been forked and whose record has been written.
 #[derive(Debug)]
-pub(crate) struct Started {
+pub(crate) struct StartedTask {
     pub task: TaskFile,
     pub process: ProcessHandle,
     /// The reading end of the pipe that the program writes to.
     pub output: OwnedFd,
-    pub reserved: Reserved,
+    pub reserved: ReservedPorts,
 }
 
 /// The resources that were prepared for a task before its process is forked.
-pub(crate) struct Stage {
+pub(crate) struct TaskResources {
     pub folder: PathBuf,
     pub output: OwnedFd,
     /// What the control group can limit.
@@ -83,9 +83,14 @@ pub(crate) struct Stage {
     cgroup: Option<PathBuf>,
 }
 
-impl Stage {
+impl TaskResources {
     /// `owner`: the user that the task will run as.
-    pub(crate) fn set(means: &Means, order: &TaskOrder, restarts: u32, owner: Option<&Identity>) -> Result<Stage, RunnerError> {
+    pub(crate) fn set(
+        means: &RunnerContext,
+        order: &TaskOrder,
+        restarts: u32,
+        owner: Option<&Identity>,
+    ) -> Result<TaskResources, RunnerError> {
         let spec = &order.spec;
         let limits = means.cgroups.as_ref().map(|cgroups| cgroups.limits()).unwrap_or_default();
         let folder = means.tasks.make_folder(order.number).map_err(unrecorded)?;
@@ -108,7 +113,7 @@ impl Stage {
                 Err(_) => {}
             }
         }
-        Ok(Stage { folder, output, limits, log, null, terminal: None, cgroup })
+        Ok(TaskResources { folder, output, limits, log, null, terminal: None, cgroup })
     }
 
     /// The task's nice value. A lower priority takes the place of a CPU limit that this node cannot enforce.
@@ -122,7 +127,7 @@ impl Stage {
     }
 
     /// Limits the number of the task's processes and threads. `false`: this node cannot do it.
-    pub(crate) fn limit_processes(&self, means: &Means, max: u32) -> bool {
+    pub(crate) fn limit_processes(&self, means: &RunnerContext, max: u32) -> bool {
         let limited = means.cgroups.as_ref().zip(self.cgroup.as_ref());
         limited.is_some_and(|(cgroups, leaf)| cgroups.limit_processes(leaf, max))
     }
@@ -150,7 +155,7 @@ impl Stage {
     pub(crate) fn describe(
         &self,
         node: &NodeInfo,
-        request: Request,
+        request: StartRequest,
         pid: u32,
         ports: BTreeMap<u16, u16>,
     ) -> Result<(TaskFile, ProcessHandle), RunnerError> {
@@ -158,7 +163,7 @@ impl Stage {
         let record = ProcessRecord::of(pid)?.ok_or_else(gone)?;
         let process = ProcessHandle::open(record.pid, record.started)?.ok_or_else(gone)?;
         let ProcessRecord { pid, started, boot } = record;
-        let Request { order, restarts, secrets: _, call, image } = request;
+        let StartRequest { order, restarts, secrets: _, call, image } = request;
         let task = TaskFile {
             node: node.node,
             order,
@@ -180,7 +185,7 @@ impl Stage {
     }
 
     /// Removes the control group of a task that could not start. Its processes must have ended.
-    pub(crate) fn strike(&self, means: &Means) {
+    pub(crate) fn strike(&self, means: &RunnerContext) {
         if let (Some(cgroups), Some(leaf)) = (&means.cgroups, &self.cgroup) {
             let _ = cgroups.remove(leaf);
         }

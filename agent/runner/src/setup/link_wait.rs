@@ -1,10 +1,10 @@
 //! Delays the program of a new task until the task's links (its connections to other services) are open, and its ports are free.
 //! Also cleans up if the program could not be started.
 
-use super::{context::Means, ports};
+use super::{context::RunnerContext, ports};
 use crate::record::TaskFile;
 use async_channel::Receiver;
-use disco_model::services::task::Exit;
+use disco_model::services::task::ProcessExit;
 use futures_lite::FutureExt;
 use std::{
     net::SocketAddr,
@@ -46,13 +46,13 @@ pub(crate) async fn until_open(task: &TaskFile, opened: Receiver<()>) {
 }
 
 /// Removes what is left of a task whose program did not run. All its processes must have ended.
-pub(crate) fn give_up(means: &Means, task: &mut TaskFile, why: &str) {
+pub(crate) fn give_up(means: &RunnerContext, task: &mut TaskFile, why: &str) {
     if let (Some(cgroups), Some(leaf)) = (&means.cgroups, &task.cgroup) {
         let _ = cgroups.remove(Path::new(leaf));
     }
     // Store the reason in the record. If the daemon misses our answer, it repeats its start call, and the runner then answers from the
     // record.
-    (task.exit, task.failure) = (Some(Exit::Unknown), Some(why.to_owned()));
+    (task.exit, task.failure) = (Some(ProcessExit::Unknown), Some(why.to_owned()));
     if let Err(error) = means.tasks.write(task) {
         log::warn!("cannot record why task {} did not start: {error}", task.id());
     }

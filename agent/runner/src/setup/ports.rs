@@ -9,7 +9,7 @@
 
 use crate::record::TaskFile;
 use disco_model::services::service::PortSpec;
-use disco_os::port_holder::{self, Holder, Socket};
+use disco_os::port_holder::{self, PortHolder, Socket};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,7 +66,7 @@ pub(crate) fn assign(
         if let Some(public) = spec.public {
             match open_public(ip, public, spec.udp) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse && (spec.udp || !has_only_closed((ip, public).into())) => {
-                    return Err(in_use(public, Holder::of((ip, public).into(), spec.udp).unwrap_or(Holder::Unknown)));
+                    return Err(in_use(public, PortHolder::of((ip, public).into(), spec.udp).unwrap_or(PortHolder::Unknown)));
                 }
                 // Ignore other errors. For example, the runner may lack permission to bind this port even though the task's program is
                 // allowed to. If the program cannot bind the port either, the program reports the error.
@@ -142,14 +142,14 @@ pub(crate) fn in_use(port: u16, holder: impl Display) -> String {
 /// connections before it looks for a listener. The ports would therefore look free, so the runner keeps them bound to prevent other
 /// programs from taking them.
 #[derive(Debug, Default)]
-pub(crate) struct Reserved {
+pub(crate) struct ReservedPorts {
     _sockets: Vec<OwnedFd>,
 }
 
-impl Reserved {
+impl ReservedPorts {
     /// Binds the ports. Skips any port that another program has already taken.
-    pub(crate) fn new(ports: impl Iterator<Item = (SocketAddr, bool)>) -> Reserved {
-        Reserved { _sockets: ports.filter_map(|(address, udp)| bind(address, udp).ok()).collect() }
+    pub(crate) fn new(ports: impl Iterator<Item = (SocketAddr, bool)>) -> ReservedPorts {
+        ReservedPorts { _sockets: ports.filter_map(|(address, udp)| bind(address, udp).ok()).collect() }
     }
 }
 

@@ -28,20 +28,22 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// The newest order that this node has carried out for a disk.
 #[derive(PartialEq, Eq)]
-pub(super) struct Note {
+pub(super) struct DiskOrderRecord {
     turn: u64,
     is_open: bool,
     id: String,
 }
 
-impl Note {
-    fn read(path: &Path) -> io::Result<Option<Note>> {
+impl DiskOrderRecord {
+    fn read(path: &Path) -> io::Result<Option<DiskOrderRecord>> {
         let text = match fs::read_link(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => text?.to_string_lossy().into_owned(),
         };
         match text.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [state, turn, id] => Ok(Some(Note { turn: turn.parse().map_err(io::Error::other)?, is_open: state == "open", id: id.into() })),
+            [state, turn, id] => {
+                Ok(Some(DiskOrderRecord { turn: turn.parse().map_err(io::Error::other)?, is_open: state == "open", id: id.into() }))
+            }
             _ => Err(io::Error::other(format!("{} is not the note of a disk", path.display()))),
         }
     }
@@ -56,8 +58,8 @@ impl Note {
     }
 
     /// The note at this path, if the disk is open.
-    pub(super) fn of_open(path: &Path) -> io::Result<Note> {
-        Note::read(path)?.filter(|note| note.is_open).ok_or_else(|| io::Error::other("its disk is not on this node now"))
+    pub(super) fn of_open(path: &Path) -> io::Result<DiskOrderRecord> {
+        DiskOrderRecord::read(path)?.filter(|note| note.is_open).ok_or_else(|| io::Error::other("its disk is not on this node now"))
     }
 
     pub(super) fn device(&self) -> io::Result<PathBuf> {
@@ -72,7 +74,7 @@ impl Note {
 /// # Errors
 /// The node does not have the disk, so no task may start. The message is meant for the user.
 pub fn check(path: &Path) -> io::Result<()> {
-    Note::of_open(path)?.device().map(drop)
+    DiskOrderRecord::of_open(path)?.device().map(drop)
 }
 
 /// Opens or closes the disk of the volume with this path. Blocks for some seconds, or for as long as a repair of the file system takes.
@@ -83,7 +85,7 @@ pub fn check(path: &Path) -> io::Result<()> {
 pub fn carry_out(path: &Path, order: &DiskOrder) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
     let (_locked, true) = try_lock(&beside(path, SIZE_LOCK))? else { return Err(io::Error::other("its file system is being checked")) };
-    let (old, new) = (Note::read(path)?, Note { turn: order.turn, is_open: order.opens, id: order.id.clone() });
+    let (old, new) = (DiskOrderRecord::read(path)?, DiskOrderRecord { turn: order.turn, is_open: order.opens, id: order.id.clone() });
     if old.as_ref().is_some_and(|old| old.turn > new.turn) {
         return Err(io::Error::other("the node has already received a newer order for this disk"));
     }

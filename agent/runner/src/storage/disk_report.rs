@@ -19,7 +19,7 @@ use std::{
 };
 
 /// Tests the runner's own disk, that of the volumes, and each other one that these running tasks write to.
-pub(crate) fn test(runner: &Path, tasks: &[Written]) -> Vec<DiskState> {
+pub(crate) fn test(runner: &Path, tasks: &[WrittenMounts]) -> Vec<DiskState> {
     let named = |path: &Path, is_system| NodeDisk { name: path.display().to_string(), is_system };
     let volumes = runner.join(VOLUMES);
     let own =
@@ -35,23 +35,23 @@ pub(crate) fn test(runner: &Path, tasks: &[Written]) -> Vec<DiskState> {
 
 /// The volumes and folders of the node that a container writes to: the name of each, and its path inside.
 #[derive(Clone, Debug)]
-pub(crate) struct Written {
+pub(crate) struct WrittenMounts {
     pid: u32,
     mounts: Vec<(String, String)>,
 }
 
-impl Written {
-    pub(crate) fn of(task: &TaskFile) -> Option<Written> {
+impl WrittenMounts {
+    pub(crate) fn of(task: &TaskFile) -> Option<WrittenMounts> {
         let mounts = task.order.spec.container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only);
         let named = mounts.filter_map(|mount| match &mount.source {
             MountSource::Node(path) => (!is_system(path)).then(|| (path.clone(), mount.path.clone())),
             source => Some((source.volume()?.into(), mount.path.clone())),
         });
-        Some(Written { pid: task.pid, mounts: named.collect() }).filter(|written| !written.mounts.is_empty())
+        Some(WrittenMounts { pid: task.pid, mounts: named.collect() }).filter(|written| !written.mounts.is_empty())
     }
 }
 
-fn of_container(task: &Written) -> Vec<DiskState> {
+fn of_container(task: &WrittenMounts) -> Vec<DiskState> {
     let test = |(name, path): &(String, String)| {
         let root = File::open(format!("/proc/{}/root", task.pid)).ok()?;
         // A container that is being built still has the node's root.

@@ -45,7 +45,7 @@ pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<
 /// A volume that cannot be mounted does not count: the task's own attempt says why.
 fn is_empty(name: &str, path: &Path) -> bool {
     let mounted = (!name.starts_with('/') && loop_volume::needs_mount(path)).then(|| loop_volume::mount(path).ok()).flatten();
-    fs::read_dir(mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::Mounted::data))
+    fs::read_dir(mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data))
         .is_ok_and(|mut entries| entries.next().is_none())
 }
 
@@ -65,7 +65,7 @@ pub fn look(path: &Path) -> io::Result<VolumeData> {
 /// `until`: when to stop counting; `None`: count all files.
 pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeData> {
     let mounted = loop_volume::needs_mount(path).then(|| loop_volume::mount(path)).transpose()?;
-    let top = mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::Mounted::data);
+    let top = mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data);
     let mut data = VolumeData { path: path.to_string_lossy().into_owned(), exists: top.exists(), ..VolumeData::default() };
     let mut folders = vec![top];
     while let Some(folder) = folders.pop() {

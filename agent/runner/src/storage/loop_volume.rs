@@ -8,7 +8,7 @@
 //! kernel keeps that lock as long as the file is attached. Programs that work on the file itself hold the same lock.
 
 use super::{
-    disk::Note,
+    disk::DiskOrderRecord,
     file_system,
     paths::{GROWS, MOUNT, SPARE, beside, remove},
     tool::{self, INPUT},
@@ -41,9 +41,9 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
 /// A mount that has no mount point and is reachable only through this descriptor. Dropping this value unmounts it.
-pub struct Mounted(OwnedFd);
+pub struct DetachedMount(OwnedFd);
 
-impl Mounted {
+impl DetachedMount {
     /// The path by which this process reaches the folder with the data. A volume that was never filled has no such folder.
     pub fn data(&self) -> PathBuf {
         format!("/proc/self/fd/{}/{DATA}", self.0.as_raw_fd()).into()
@@ -145,9 +145,9 @@ pub(crate) fn needs_mount(path: &Path) -> bool {
 ///
 /// # Errors
 /// This process is not root, the node has no loop devices or lacks the volume's disk, or the file system is damaged.
-pub fn mount(path: &Path) -> io::Result<Mounted> {
+pub fn mount(path: &Path) -> io::Result<DetachedMount> {
     need_root()?;
-    let disk = path.is_symlink().then(|| Note::of_open(path)).transpose()?;
+    let disk = path.is_symlink().then(|| DiskOrderRecord::of_open(path)).transpose()?;
     let device = disk.as_ref().map_or_else(|| device_for(path), |note| File::open(note.device()?))?;
     if beside(path, GROWS).exists() {
         return Err(io::Error::new(
@@ -155,9 +155,9 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
             "its file system is being enlarged: this will finish when its service next starts",
         ));
     }
-    let mounted = Mounted(file_system::mount(&device, path)?);
+    let mounted = DetachedMount(file_system::mount(&device, path)?);
     // The node may have closed the disk since we first read the note, and the provider may then detach it.
-    if disk.is_some() && disk != Some(Note::of_open(path)?) {
+    if disk.is_some() && disk != Some(DiskOrderRecord::of_open(path)?) {
         return Err(io::Error::other("its disk was closed on this node in the meantime"));
     }
     // A damaged volume must not be mistaken for one that was never filled: a task would start without its data, and a resize would delete
@@ -178,7 +178,7 @@ pub(super) fn fill_file(file: &File, path: &Path) -> io::Result<()> {
         return Ok(());
     }
     // XFS grows only while it is mounted.
-    let mounted = Mounted(file_system::mount(&patiently(|| try_bind(file))?, path)?);
+    let mounted = DetachedMount(file_system::mount(&patiently(|| try_bind(file))?, path)?);
     let root = File::open(mounted.data().with_file_name("."))?;
     syscall::grow_xfs(&root, blocks)?;
     Ok(syncfs(root)?)

@@ -178,8 +178,8 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
     }
     let old = path.is_file().then(|| loop_volume::mount(path)).transpose()?;
     let new = size.map(|bytes| loop_volume::format(&spare, bytes).and_then(|()| loop_volume::mount(&spare))).transpose()?;
-    let from = File::open(old.as_ref().map_or_else(|| path.to_owned(), loop_volume::Mounted::data))?;
-    let to = new.as_ref().map_or_else(|| spare.clone(), loop_volume::Mounted::data);
+    let from = File::open(old.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data))?;
+    let to = new.as_ref().map_or_else(|| spare.clone(), loop_volume::DetachedMount::data);
     fs::create_dir(&to)?;
     let target = File::open(&to)?;
     // Add `--preserve=xattr`, because with `--archive` alone, cp silently skips extended attributes that it cannot set.

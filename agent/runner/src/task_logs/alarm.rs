@@ -15,17 +15,17 @@ use std::{
 pub(crate) const PATIENCE: Duration = Duration::from_millis(400);
 
 #[derive(Debug)]
-pub(crate) struct Alarm(OwnedFd);
+pub(crate) struct StallAlarm(OwnedFd);
 
-impl Alarm {
+impl StallAlarm {
     /// # Errors
     /// As timerfd_create(2).
-    pub(crate) fn new() -> io::Result<Alarm> {
-        Ok(Alarm(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?))
+    pub(crate) fn new() -> io::Result<StallAlarm> {
+        Ok(StallAlarm(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?))
     }
 
-    pub(crate) fn of(timer: OwnedFd) -> Alarm {
-        Alarm(timer)
+    pub(crate) fn of(timer: OwnedFd) -> StallAlarm {
+        StallAlarm(timer)
     }
 
     /// # Errors
@@ -57,7 +57,7 @@ impl Alarm {
 }
 
 /// Readable once the alarm has gone off.
-impl AsFd for Alarm {
+impl AsFd for StallAlarm {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }

@@ -23,7 +23,7 @@ const WINDOW_BYTES: u64 = 2 * limits::TASK_LOG_BYTES_MAX;
 
 /// One record in `times`: the log's length at one time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Look {
+pub struct TimeMark {
     /// Milliseconds since 1970.
     pub at_ms: u64,
     pub length: u64,
@@ -55,7 +55,7 @@ impl LogFile {
             process::replace_unsynced(&self.times, &kept, 0o600)?;
         }
         let mut times = plain_file::open_with(OpenOptions::new().append(true).create(true), &self.times)?;
-        times.write_all(&bytes(Look { at_ms: now_ms, length }))?;
+        times.write_all(&bytes(TimeMark { at_ms: now_ms, length }))?;
         self.shorten()?;
         Ok(true)
     }
@@ -77,7 +77,7 @@ impl LogFile {
     }
 
     /// All recorded looks, oldest first.
-    pub fn looks(&self) -> io::Result<Vec<Look>> {
+    pub fn looks(&self) -> io::Result<Vec<TimeMark>> {
         let mut all = Vec::new();
         match plain_file::open(&self.times) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -87,7 +87,7 @@ impl LogFile {
         Ok(all.chunks_exact(LOOK_BYTES).map(look_of).collect())
     }
 
-    fn last_look(&self) -> io::Result<(usize, Option<Look>)> {
+    fn last_look(&self) -> io::Result<(usize, Option<TimeMark>)> {
         let file = match plain_file::open(&self.times) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok((0, None)),
             file => file?,
@@ -134,16 +134,16 @@ impl LogFile {
     }
 }
 
-fn bytes(look: Look) -> [u8; LOOK_BYTES] {
+fn bytes(look: TimeMark) -> [u8; LOOK_BYTES] {
     let mut bytes = [0; LOOK_BYTES];
     bytes[..8].copy_from_slice(&look.at_ms.to_le_bytes());
     bytes[8..].copy_from_slice(&look.length.to_le_bytes());
     bytes
 }
 
-fn look_of(bytes: &[u8]) -> Look {
+fn look_of(bytes: &[u8]) -> TimeMark {
     let number = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).unwrap_or_default();
-    Look { at_ms: number(&bytes[..8]), length: number(&bytes[8..]) }
+    TimeMark { at_ms: number(&bytes[..8]), length: number(&bytes[8..]) }
 }
 
 /// The offset at which readers start to read a log. It is after the part that was punched out, and within the newest `WINDOW_BYTES`.

@@ -6,7 +6,7 @@
 
 use super::{
     KeptLog, Logs,
-    file::{self, LogFile, Look},
+    file::{self, LogFile, TimeMark},
 };
 use disco_model::{base::limits::TASK_LOG_LINE_BYTES_MAX, services::task::TaskNumber};
 use disco_os::{plain_file, wall_clock::wall_ms};
@@ -25,7 +25,7 @@ const BATCH_BYTES: usize = 32 * 1024;
 
 /// Which lines are wanted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct LineFilter {
     pub service: String,
     /// `service.number` or the number alone; empty: all tasks.
     pub task: String,
@@ -39,7 +39,7 @@ pub struct Wanted {
 
 /// One line of a task, without its line feed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct LogLine {
     pub at_ms: u64,
     /// `service.number`.
     pub task: String,
@@ -51,17 +51,17 @@ pub struct Line {
 }
 
 /// Reads the logs of all wanted tasks and merges their lines.
-pub struct Reader {
+pub struct LogReader {
     logs: Arc<Logs>,
-    wanted: Wanted,
+    wanted: LineFilter,
     cursors: Vec<Cursor>,
     known: BTreeSet<TaskNumber>,
 }
 
-impl Reader {
+impl LogReader {
     /// Opens the logs of the wanted tasks.
-    pub fn open(logs: Arc<Logs>, wanted: Wanted) -> io::Result<Reader> {
-        let mut reader = Reader { logs, wanted, cursors: Vec::new(), known: BTreeSet::new() };
+    pub fn open(logs: Arc<Logs>, wanted: LineFilter) -> io::Result<LogReader> {
+        let mut reader = LogReader { logs, wanted, cursors: Vec::new(), known: BTreeSet::new() };
         reader.find_new()?;
         Ok(reader)
     }
@@ -88,7 +88,7 @@ impl Reader {
     }
 
     /// The next lines, oldest first; empty if there are none now.
-    pub fn next_lines(&mut self) -> io::Result<VecDeque<Line>> {
+    pub fn next_lines(&mut self) -> io::Result<VecDeque<LogLine>> {
         let (mut lines, mut bytes) = (VecDeque::new(), 0);
         while lines.len() < BATCH_LINES && bytes < BATCH_BYTES {
             let Some(line) = self.next_line()? else { break };
@@ -99,7 +99,7 @@ impl Reader {
     }
 
     /// The oldest line that was not read yet; `None` if there is none now.
-    pub fn next_line(&mut self) -> io::Result<Option<Line>> {
+    pub fn next_line(&mut self) -> io::Result<Option<LogLine>> {
         let (since, follow) = (self.wanted.since_ms, self.wanted.follow);
         for cursor in &mut self.cursors {
             cursor.fill(since, follow)?;
@@ -110,9 +110,9 @@ impl Reader {
     }
 }
 
-/// The next lines of one log for a receiver outside the cluster, from the `Line::end` of an earlier one. See `Wanted::follow`.
-pub fn from_offset(kept: &KeptLog, offset: u64, follow: bool) -> io::Result<Vec<Line>> {
-    let mut cursor = Cursor { offset, ..Cursor::open(format!("{}.{}", kept.service, kept.number.0), kept, &Wanted::default())? };
+/// The next lines of one log for a receiver outside the cluster, from the `LogLine::end` of an earlier one. See `LineFilter::follow`.
+pub fn from_offset(kept: &KeptLog, offset: u64, follow: bool) -> io::Result<Vec<LogLine>> {
+    let mut cursor = Cursor { offset, ..Cursor::open(format!("{}.{}", kept.service, kept.number.0), kept, &LineFilter::default())? };
     let (mut lines, mut bytes) = (Vec::new(), 0);
     // Larger than a reader's batch, because each one costs a round trip.
     while lines.len() < 8 * BATCH_LINES && bytes < 2 * BATCH_BYTES {
@@ -133,17 +133,17 @@ struct Cursor {
     piece: Vec<u8>,
     /// How many bytes were deleted before this reader could read them. The reader reports this number in an extra line before it continues.
     missed: u64,
-    looks: Vec<Look>,
-    head: Option<Line>,
+    looks: Vec<TimeMark>,
+    head: Option<LogLine>,
 }
 
 impl Cursor {
-    fn open(id: String, kept: &KeptLog, wanted: &Wanted) -> io::Result<Cursor> {
+    fn open(id: String, kept: &KeptLog, wanted: &LineFilter) -> io::Result<Cursor> {
         let source = LogFile::in_folder(&kept.folder);
         let file = plain_file::open(&source.log)?;
         let (looks, begin) = (source.looks()?, file::begin(&file)?);
         let mut offset = if wanted.tail == 0 { begin } else { tail(&file, begin, file.metadata()?.len(), wanted.tail)? };
-        // Skip lines that ended before `since_ms`. A `Look` records how long the log was at a certain time. Stop at the first look at or
+        // Skip lines that ended before `since_ms`. A `TimeMark` records how long the log was at a certain time. Stop at the first look at or
         // after `since_ms`, because if the clock was set back, looks further on in the list may have earlier times.
         if let Some(old) = looks.iter().take_while(|look| look.at_ms < wanted.since_ms).last() {
             // `+ 1`: if the log ended with a line feed at that look, the next line begins right after it.
@@ -163,7 +163,7 @@ impl Cursor {
                 let deleted = std::mem::take(&mut self.missed);
                 let text = format!("disco: {deleted} bytes of this log were deleted before they were read");
                 let at_ms = self.time_of(self.offset)?;
-                self.head = Some(Line { at_ms, task: self.id.clone(), text: text.into_bytes(), end: self.offset, deleted });
+                self.head = Some(LogLine { at_ms, task: self.id.clone(), text: text.into_bytes(), end: self.offset, deleted });
                 return Ok(());
             }
             let end = self.piece.iter().take(TASK_LOG_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
@@ -177,7 +177,7 @@ impl Cursor {
             let ends_at = self.offset - (self.piece.len() - rest) as u64;
             let at_ms = self.time_of(ends_at)?;
             if at_ms >= since_ms {
-                self.head = Some(Line { at_ms, task: self.id.clone(), text: self.piece[..text].to_vec(), end: ends_at, deleted: 0 });
+                self.head = Some(LogLine { at_ms, task: self.id.clone(), text: self.piece[..text].to_vec(), end: ends_at, deleted: 0 });
             }
             self.piece.drain(..rest);
         }
@@ -205,7 +205,7 @@ impl Cursor {
         Ok(read > 0)
     }
 
-    /// Returns the time of the first `Look` at which the log was at least `end` bytes long. Returns the current time if there is no such
+    /// Returns the time of the first `TimeMark` at which the log was at least `end` bytes long. Returns the current time if there is no such
     /// look yet.
     fn time_of(&mut self, end: u64) -> io::Result<u64> {
         if self.looks.last().is_none_or(|look| look.length < end) {
@@ -244,9 +244,9 @@ mod tests {
     use std::{fs, path::Path};
 
     /// Returns the offset at which the reader started, and the lines.
-    fn read(folder: &Path, since_ms: u64, tail: u32) -> (u64, Vec<Line>) {
+    fn read(folder: &Path, since_ms: u64, tail: u32) -> (u64, Vec<LogLine>) {
         let kept = KeptLog { number: TaskNumber(1), service: "web".into(), folder: folder.to_owned() };
-        let wanted = Wanted { since_ms, tail, ..Wanted::default() };
+        let wanted = LineFilter { since_ms, tail, ..LineFilter::default() };
         let mut cursor = Cursor::open("web.1".into(), &kept, &wanted).expect("the disk works");
         let begin = cursor.offset;
         let mut next = || {
@@ -262,7 +262,7 @@ mod tests {
         let log = LogFile::in_folder(folder.path());
         fs::write(&log.log, "first\n").expect("the disk works");
         let kept = KeptLog { number: TaskNumber(1), service: "web".into(), folder: folder.path().to_owned() };
-        let mut cursor = Cursor::open("web.1".into(), &kept, &Wanted::default()).expect("the disk works");
+        let mut cursor = Cursor::open("web.1".into(), &kept, &LineFilter::default()).expect("the disk works");
         fs::write(&log.log, "a line\n".repeat(1_500_000)).expect("the disk works");
         cursor.fill(0, false).expect("the disk works");
         let deleted = cursor.head.expect("there is a line").deleted;
@@ -294,7 +294,7 @@ mod tests {
         for tail in [0, 1, 3, 5_003, 5_005] {
             let (_, all) = read(folder.path(), 0, tail);
             for since_ms in (0..=75).step_by(5) {
-                let newer: Vec<&Line> = all.iter().filter(|line| line.at_ms >= since_ms).collect();
+                let newer: Vec<&LogLine> = all.iter().filter(|line| line.at_ms >= since_ms).collect();
                 assert!(read(folder.path(), since_ms, tail).1.iter().eq(newer), "the newest {tail} since {since_ms}");
             }
         }

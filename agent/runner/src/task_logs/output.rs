@@ -5,11 +5,11 @@
 //! block when it writes to its full pipe. When the disk works again, the mover notes in the log how much output is missing.
 
 use super::{
-    alarm::{Alarm, PATIENCE},
-    packets::{FromMover, Lost, Packets, ToMover},
+    alarm::{PATIENCE, StallAlarm},
+    packets::{FromLogWriter, LostOutput, PacketSocket, ToLogWriter},
     pipe,
 };
-use crate::{cgroups::scope::Scope, task_logs};
+use crate::{cgroups::scope::SystemdScope, task_logs};
 use async_channel::{Receiver, Sender};
 use disco_model::services::task::{TaskNumber, TaskOrder};
 use disco_os::{
@@ -50,13 +50,13 @@ const RESTART_AFTER: Duration = Duration::from_millis(100);
 const FAILURES_MAX: u32 = 6;
 
 /// Moves the output of all tasks on this node to their logs.
-pub struct Output {
+pub struct LogWriterHandle {
     /// The folder of all logs.
     pub logs: PathBuf,
     /// The user whose rights the mover gets. `None`: the runner's user.
     user: Option<Identity>,
     /// The mover is the first process of this scope.
-    scope: Option<Scope>,
+    scope: Option<SystemdScope>,
     /// Whether the current mover has sent any message.
     is_heard: AtomicBool,
     pipes: Mutex<Pipes>,
@@ -66,12 +66,12 @@ pub struct Output {
 }
 
 /// A callback that receives the total amount of a task's output that is missing from its log.
-pub(crate) type ReportLost = Box<dyn Fn(TaskNumber, Lost) + Send + Sync>;
+pub(crate) type ReportLost = Box<dyn Fn(TaskNumber, LostOutput) + Send + Sync>;
 
 #[derive(Default)]
 struct Pipes {
     /// The socket of the current mover.
-    mover: Option<Arc<Async<Packets>>>,
+    mover: Option<Arc<Async<PacketSocket>>>,
     last: u64,
     open: BTreeMap<u64, Pipe>,
 }
@@ -82,16 +82,16 @@ struct Pipe {
     log: String,
     /// Whether this pipe has been sent to the current mover.
     attended: bool,
-    lost: Lost,
+    lost: LostOutput,
     /// This channel closes when all output is in the log.
     _moving: Sender<()>,
 }
 
 /// One task's output.
 #[derive(Debug)]
-pub(crate) struct Moving(Receiver<()>);
+pub(crate) struct TaskOutput(Receiver<()>);
 
-impl Moving {
+impl TaskOutput {
     /// Waits until all output is in the log, but no longer than `at_most`, because the disk may hang.
     pub(crate) async fn ended(self, at_most: Duration) {
         let over = async {
@@ -104,14 +104,14 @@ impl Moving {
     }
 }
 
-impl Output {
-    /// Creates an `Output`, and the future that does its work.
+impl LogWriterHandle {
+    /// Creates an `LogWriterHandle`, and the future that does its work.
     pub fn new(
         logs: PathBuf,
         users: &Users,
-        scope: Option<Scope>,
+        scope: Option<SystemdScope>,
         report_lost: ReportLost,
-    ) -> (Arc<Output>, impl Future<Output = ()> + Send + 'static) {
+    ) -> (Arc<LogWriterHandle>, impl Future<Output = ()> + Send + 'static) {
         let (wake, woken) = async_channel::bounded(1);
         let user = match users {
             Users::Ours => None,
@@ -122,22 +122,22 @@ impl Output {
             let _ = wake.try_send(());
         }
         let is_heard = AtomicBool::new(false);
-        let output = Arc::new(Output { logs, user, scope, is_heard, pipes: Mutex::default(), wake, report_lost });
+        let output = Arc::new(LogWriterHandle { logs, user, scope, is_heard, pipes: Mutex::default(), wake, report_lost });
         (output.clone(), output.run(woken))
     }
 
     /// Moves everything from this pipe to the task's log, until no process can write to the pipe any more.
-    pub(crate) fn attend(&self, task: &TaskOrder, reader: OwnedFd) -> Moving {
+    pub(crate) fn attend(&self, task: &TaskOrder, reader: OwnedFd) -> TaskOutput {
         let (moving, over) = async_channel::bounded(1);
         let mut pipes = self.pipes();
         pipes.last += 1;
         let number = pipes.last;
-        let (task, log, lost) = (task.number, task_logs::folder_name(task), Lost::default());
+        let (task, log, lost) = (task.number, task_logs::folder_name(task), LostOutput::default());
         pipes.open.insert(number, Pipe { task, reader: Arc::new(reader), log, attended: false, lost, _moving: moving });
         drop(pipes);
         // If the channel is full, it already contains this message.
         let _ = self.wake.try_send(());
-        Moving(over)
+        TaskOutput(over)
     }
 
     /// Waits until the mover has made the tasks' scope, and returns its folder. `None`: there will be no scope.
@@ -173,14 +173,14 @@ impl Output {
         self.pipes.lock().expect("no code that holds this lock can panic")
     }
 
-    async fn run(self: Arc<Output>, woken: Receiver<()>) {
+    async fn run(self: Arc<LogWriterHandle>, woken: Receiver<()>) {
         let hold = loop {
             if woken.recv().await.is_err() {
                 return;
             }
             match rustix::fs::memfd_create("disco-output", MemfdFlags::CLOEXEC)
                 .map_err(io::Error::from)
-                .and_then(|hold| Ok((hold, Alarm::new()?)))
+                .and_then(|hold| Ok((hold, StallAlarm::new()?)))
             {
                 Ok(both) => break both,
                 Err(error) => log::error!("cannot move the tasks' output: {error}"),
@@ -232,8 +232,8 @@ impl Output {
     }
 
     /// `scope`: the scope that the mover must make. `None`: the mover joins the existing scope, if there is one.
-    fn start_mover(&self, hold: &OwnedFd, alarm: &Alarm, scope: Option<&Scope>) -> io::Result<(Async<Packets>, Child)> {
-        let (ours, theirs) = Packets::pair()?;
+    fn start_mover(&self, hold: &OwnedFd, alarm: &StallAlarm, scope: Option<&SystemdScope>) -> io::Result<(Async<PacketSocket>, Child)> {
+        let (ours, theirs) = PacketSocket::pair()?;
         let mut command = match (scope, &self.user) {
             (Some(scope), Some(user)) => {
                 let mut command = scope.starter(user.uid, user.gid);
@@ -256,12 +256,12 @@ impl Output {
             existing.take_in(child.id())?;
         }
         alarm.set()?;
-        ours.send(&ToMover::Begin { logs: self.logs.to_string_lossy().into_owned() }, &[hold.as_fd(), alarm.as_fd()])?;
+        ours.send(&ToLogWriter::Begin { logs: self.logs.to_string_lossy().into_owned() }, &[hold.as_fd(), alarm.as_fd()])?;
         Ok((Async::new_nonblocking(ours)?, child))
     }
 
     /// Works with one mover until it ends, and returns the reason.
-    async fn work_with(&self, mover: &Async<Packets>, alarm: &Async<Alarm>, woken: &Receiver<()>) -> io::Error {
+    async fn work_with(&self, mover: &Async<PacketSocket>, alarm: &Async<StallAlarm>, woken: &Receiver<()>) -> io::Error {
         // Whether the runner must discard output because the disk hangs. A new mover may first have to wait for an earlier one that still
         // waits for the disk.
         let mut hangs = false;
@@ -276,7 +276,10 @@ impl Output {
                 }
             };
             let said = async {
-                mover.read_with(Packets::receive::<FromMover>).await.map(|said| said.map_or(Event::Gone, |(said, _)| Event::Said(said)))
+                mover
+                    .read_with(PacketSocket::receive::<FromLogWriter>)
+                    .await
+                    .map(|said| said.map_or(Event::Gone, |(said, _)| Event::Said(said)))
             };
             let late = async {
                 if hangs {
@@ -289,12 +292,12 @@ impl Output {
                 Err(error) => return error,
                 Ok(Event::Gone) => return ErrorKind::UnexpectedEof.into(),
                 Ok(Event::NewPipe) => {}
-                Ok(Event::Said(FromMover::Ended(number))) => drop(self.pipes().open.remove(&number)),
-                Ok(Event::Said(FromMover::Lost { pipe, lost })) => {
+                Ok(Event::Said(FromLogWriter::Ended(number))) => drop(self.pipes().open.remove(&number)),
+                Ok(Event::Said(FromLogWriter::Lost { pipe, lost })) => {
                     let task = self.pipes().open.get(&pipe).map(|pipe| pipe.task);
                     task.into_iter().for_each(|task| (self.report_lost)(task, lost));
                 }
-                Ok(Event::Said(FromMover::Ready)) => {
+                Ok(Event::Said(FromLogWriter::Ready)) => {
                     self.is_heard.store(true, Ordering::Relaxed);
                     hangs = false;
                     alarm.get_ref().acknowledge();
@@ -318,14 +321,14 @@ impl Output {
     }
 
     /// Gives the mover the pipes that it does not have yet.
-    async fn hand_over(&self, mover: &Async<Packets>) -> io::Result<()> {
+    async fn hand_over(&self, mover: &Async<PacketSocket>) -> io::Result<()> {
         loop {
             let next = {
                 let mut pipes = self.pipes();
                 let next = pipes.open.iter_mut().find(|(_, pipe)| !pipe.attended);
                 next.map(|(number, pipe)| {
                     pipe.attended = true;
-                    (ToMover::Attend { pipe: *number, log: pipe.log.clone() }, pipe.reader.clone())
+                    (ToLogWriter::Attend { pipe: *number, log: pipe.log.clone() }, pipe.reader.clone())
                 })
             };
             let Some((message, reader)) = next else { return Ok(()) };
@@ -333,12 +336,12 @@ impl Output {
         }
     }
 
-    async fn let_go_on(&self, mover: &Async<Packets>) -> io::Result<()> {
+    async fn let_go_on(&self, mover: &Async<PacketSocket>) -> io::Result<()> {
         let mut lost = Vec::new();
         for (number, pipe) in self.pipes().open.iter_mut().filter(|(_, pipe)| pipe.lost.bytes > 0) {
-            lost.push(ToMover::Lost { pipe: *number, lost: std::mem::take(&mut pipe.lost) });
+            lost.push(ToLogWriter::Lost { pipe: *number, lost: std::mem::take(&mut pipe.lost) });
         }
-        for message in lost.into_iter().chain([ToMover::GoOn]) {
+        for message in lost.into_iter().chain([ToLogWriter::GoOn]) {
             mover.write_with(|mover| mover.send(&message, &[])).await?;
         }
         Ok(())
@@ -349,7 +352,7 @@ impl Output {
         for pipe in self.pipes().open.values_mut().filter(|pipe| pipe::is_half_full(&pipe.reader)) {
             // `WouldBlock`: the pipe is empty, because the task itself has read from it.
             if let Ok(bytes) = rustix::io::read(&pipe.reader, &mut output) {
-                pipe.lost.add(Lost::of(&output[..bytes]));
+                pipe.lost.add(LostOutput::of(&output[..bytes]));
             }
         }
     }
@@ -357,7 +360,7 @@ impl Output {
 
 enum Event {
     NewPipe,
-    Said(FromMover),
+    Said(FromLogWriter),
     Gone,
     Late,
 }

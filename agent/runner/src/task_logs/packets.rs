@@ -23,7 +23,7 @@ const PACKET_BYTES_MAX: usize = 1024;
 
 /// From the runner to the mover.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum ToMover {
+pub(crate) enum ToLogWriter {
     /// The first message. It carries two descriptors: the hold (the mover's in-memory buffer file, see `mover`) and the timer that detects
     /// a hanging disk (see `alarm`).
     #[n(0)]
@@ -47,7 +47,7 @@ pub(crate) enum ToMover {
         #[n(0)]
         pipe: u64,
         #[n(1)]
-        lost: Lost,
+        lost: LostOutput,
     },
     /// The answer to `Ready`. The runner has stopped reading and discarding output from the pipes, so the mover may continue.
     #[n(3)]
@@ -56,7 +56,7 @@ pub(crate) enum ToMover {
 
 /// From the mover to the runner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum FromMover {
+pub(crate) enum FromLogWriter {
     /// The disk works (again).
     #[n(0)]
     Ready,
@@ -69,25 +69,25 @@ pub(crate) enum FromMover {
         #[n(0)]
         pipe: u64,
         #[n(1)]
-        lost: Lost,
+        lost: LostOutput,
     },
 }
 
 /// An amount of output that is missing from a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Lost {
+pub struct LostOutput {
     #[n(0)]
     pub lines: u64,
     #[n(1)]
     pub bytes: u64,
 }
 
-impl Lost {
-    pub fn of(output: &[u8]) -> Lost {
-        Lost { lines: output.iter().filter(|byte| **byte == b'\n').count() as u64, bytes: output.len() as u64 }
+impl LostOutput {
+    pub fn of(output: &[u8]) -> LostOutput {
+        LostOutput { lines: output.iter().filter(|byte| **byte == b'\n').count() as u64, bytes: output.len() as u64 }
     }
 
-    pub fn add(&mut self, more: Lost) {
+    pub fn add(&mut self, more: LostOutput) {
         self.lines += more.lines;
         self.bytes += more.bytes;
     }
@@ -95,21 +95,21 @@ impl Lost {
 
 /// One end of the socket.
 #[derive(Debug)]
-pub(crate) struct Packets(OwnedFd);
+pub(crate) struct PacketSocket(OwnedFd);
 
-impl Packets {
+impl PacketSocket {
     /// Creates both ends of the socket, in non-blocking mode.
     ///
     /// # Errors
     /// As socketpair(2).
-    pub(crate) fn pair() -> io::Result<(Packets, OwnedFd)> {
+    pub(crate) fn pair() -> io::Result<(PacketSocket, OwnedFd)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (ours, theirs) = rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
-        Ok((Packets(ours), theirs))
+        Ok((PacketSocket(ours), theirs))
     }
 
-    pub(crate) fn of(socket: OwnedFd) -> Packets {
-        Packets(socket)
+    pub(crate) fn of(socket: OwnedFd) -> PacketSocket {
+        PacketSocket(socket)
     }
 
     /// # Errors
@@ -151,7 +151,7 @@ impl Packets {
         message.map(|message| Some((message, descriptors))).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
     }
 
-    /// Like [`Packets::receive`], but waits for a message.
+    /// Like [`PacketSocket::receive`], but waits for a message.
     ///
     /// # Errors
     /// As recvmsg(2).
@@ -165,7 +165,7 @@ impl Packets {
     }
 }
 
-impl AsFd for Packets {
+impl AsFd for PacketSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }

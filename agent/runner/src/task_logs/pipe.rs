@@ -61,7 +61,7 @@ pub(crate) fn open(path: &Path) -> io::Result<OwnedFd> {
 
 /// What [`take`] found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Taken {
+pub(crate) enum PipeRead {
     /// This many bytes.
     Some(usize),
     /// The pipe is empty.
@@ -75,12 +75,12 @@ pub(crate) enum Taken {
 ///
 /// # Errors
 /// As splice(2).
-pub(crate) fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usize) -> io::Result<Taken> {
+pub(crate) fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usize) -> io::Result<PipeRead> {
     let mut at = offset;
     match splice(pipe, None, file, Some(&mut at), bytes_max, SpliceFlags::NONBLOCK) {
-        Ok(0) => Ok(Taken::End),
-        Ok(bytes) => Ok(Taken::Some(bytes)),
-        Err(Errno::AGAIN | Errno::INTR) => Ok(Taken::Nothing),
+        Ok(0) => Ok(PipeRead::End),
+        Ok(bytes) => Ok(PipeRead::Some(bytes)),
+        Err(Errno::AGAIN | Errno::INTR) => Ok(PipeRead::Nothing),
         Err(error) => Err(error.into()),
     }
 }
@@ -117,16 +117,16 @@ mod tests {
         let path = folder.path().join("out");
         let (reader, mut writer) = make(&path, None).expect("a pipe");
         let mut file = tempfile::tempfile().expect("a temporary file");
-        assert_eq!(take(&reader, &file, 3, 100).expect("it is open"), Taken::Nothing);
+        assert_eq!(take(&reader, &file, 3, 100).expect("it is open"), PipeRead::Nothing);
         // Open the pipe in the same way as `echo two >/dev/stderr`.
         let mut again = OpenOptions::new().write(true).truncate(true).open(&path).expect("it can be opened again");
         writer.write_all(b"one\n").and_then(|()| again.write_all(b"two\n")).expect("there is room");
         assert!(!is_half_full(&reader));
         drop(writer);
-        assert_eq!(take(&reader, &file, 3, 100).expect("it is open"), Taken::Some(8));
-        assert_eq!(take(&reader, &file, 11, 100).expect("it is open"), Taken::Nothing);
+        assert_eq!(take(&reader, &file, 3, 100).expect("it is open"), PipeRead::Some(8));
+        assert_eq!(take(&reader, &file, 11, 100).expect("it is open"), PipeRead::Nothing);
         drop(again);
-        assert_eq!(take(&reader, &file, 11, 100).expect("it is open"), Taken::End);
+        assert_eq!(take(&reader, &file, 11, 100).expect("it is open"), PipeRead::End);
         let mut text = String::new();
         file.read_to_string(&mut text).expect("the disk works");
         assert_eq!(text, "\0\0\0one\ntwo\n");

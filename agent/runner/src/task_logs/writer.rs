@@ -8,9 +8,9 @@
 //! the next mover writes the hold's content at that offset again. So no line is lost, and no line appears twice.
 
 use super::{
-    alarm::Alarm,
-    packets::{FromMover, Lost, Packets, ToMover},
-    pipe::{self, Taken},
+    alarm::StallAlarm,
+    packets::{FromLogWriter, LostOutput, PacketSocket, ToLogWriter},
+    pipe::{self, PipeRead},
 };
 use crate::task_logs::file::LogFile;
 use disco_os::{syscall, wall_clock::wall_ms};
@@ -40,7 +40,7 @@ const LOOK_AFTER: Duration = Duration::from_millis(200);
 pub fn main() -> ExitCode {
     syscall::tune_memory();
     let Some(socket) = syscall::take_descriptor_3() else { return ExitCode::FAILURE };
-    match Mover::begin(Packets::of(socket)).and_then(|mover| mover.map_or(Ok(()), Mover::run)) {
+    match LogWriter::begin(PacketSocket::of(socket)).and_then(|mover| mover.map_or(Ok(()), LogWriter::run)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("disco: cannot move the tasks' output: {error}");
@@ -49,16 +49,16 @@ pub fn main() -> ExitCode {
     }
 }
 
-struct Mover {
-    runner: Packets,
+struct LogWriter {
+    runner: PacketSocket,
     hold: Hold,
-    alarm: Alarm,
+    alarm: StallAlarm,
     logs: PathBuf,
-    sources: Vec<Source>,
+    sources: Vec<LoggedPipe>,
     /// When to release the memory pages that hold recently executed code. `None`: they have already been released.
     tidy_at: Option<Instant>,
     /// Messages that came while the mover waited for the runner's answer.
-    waiting: VecDeque<(ToMover, Vec<OwnedFd>)>,
+    waiting: VecDeque<(ToLogWriter, Vec<OwnedFd>)>,
     /// This process keeps the lock until it ends, so that only one mover writes at a time. An earlier mover may still be blocked in a
     /// write. Without the lock, that write could overwrite lines of the new mover.
     _lock: File,
@@ -67,17 +67,17 @@ struct Mover {
 /// Whether the runner is still alive. If not, the mover ends. Output that is still in the pipes stays there for the next mover.
 type Alive = bool;
 
-impl Mover {
+impl LogWriter {
     /// `None`: the runner is gone already.
-    fn begin(runner: Packets) -> io::Result<Option<Mover>> {
-        let Some((ToMover::Begin { logs }, descriptors)) = runner.wait()? else { return Ok(None) };
+    fn begin(runner: PacketSocket) -> io::Result<Option<LogWriter>> {
+        let Some((ToLogWriter::Begin { logs }, descriptors)) = runner.wait()? else { return Ok(None) };
         let [hold, alarm] = <[OwnedFd; 2]>::try_from(descriptors).map_err(|_| io::Error::other("the first message lacks descriptors"))?;
         let logs = PathBuf::from(logs);
         DirBuilder::new().recursive(true).mode(0o700).create(&logs)?;
         let lock = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(logs.join(".mover"))?;
         lock.lock()?;
-        let (hold, alarm) = (Hold(hold.into()), Alarm::of(alarm));
-        let mut mover = Mover { runner, hold, alarm, logs, sources: Vec::new(), tidy_at: None, waiting: VecDeque::new(), _lock: lock };
+        let (hold, alarm) = (Hold(hold.into()), StallAlarm::of(alarm));
+        let mut mover = LogWriter { runner, hold, alarm, logs, sources: Vec::new(), tidy_at: None, waiting: VecDeque::new(), _lock: lock };
         // The runner set the alarm when it started this process.
         mover.alarm.stop()?;
         // If the runner is gone by now, `work` notices it too.
@@ -88,7 +88,7 @@ impl Mover {
     fn run(mut self) -> io::Result<()> {
         self.work()?;
         while let Some((message, descriptors)) = self.waiting.pop_front() {
-            if let ToMover::Attend { pipe, log } = message {
+            if let ToLogWriter::Attend { pipe, log } = message {
                 self.attend(pipe, &log, descriptors)?;
             }
         }
@@ -144,14 +144,14 @@ impl Mover {
         while let Some((message, descriptors)) = self.waiting.pop_front() {
             self.alarm.set()?;
             match message {
-                ToMover::Attend { pipe, log } => self.attend(pipe, &log, descriptors)?,
-                ToMover::Lost { pipe, lost } => {
+                ToLogWriter::Attend { pipe, log } => self.attend(pipe, &log, descriptors)?,
+                ToLogWriter::Lost { pipe, lost } => {
                     if let Some(source) = self.sources.iter_mut().find(|source| source.number == pipe) {
                         source.lose(lost);
                         source.tell_lost();
                     }
                 }
-                ToMover::Begin { .. } | ToMover::GoOn => {}
+                ToLogWriter::Begin { .. } | ToLogWriter::GoOn => {}
             }
             if !self.disk_answered()? {
                 return Ok(false);
@@ -162,7 +162,7 @@ impl Mover {
 
     fn attend(&mut self, number: u64, log: &str, mut descriptors: Vec<OwnedFd>) -> io::Result<()> {
         let pipe = descriptors.pop().ok_or_else(|| io::Error::other("a pipe is missing"))?;
-        let mut source = Source::new(number, pipe, LogFile::in_folder(&self.logs.join(log)));
+        let mut source = LoggedPipe::new(number, pipe, LogFile::in_folder(&self.logs.join(log)));
         if let Some((offset, output)) = self.hold.content_of(number)? {
             source.write(&output, Some(offset));
             self.hold.clear()?;
@@ -177,9 +177,9 @@ impl Mover {
         self.alarm.set()?;
         source.open();
         let piece = match self.hold.fill(source)? {
-            Taken::Some(bytes) => self.hold.read(bytes)?,
-            Taken::Nothing => return Ok(0),
-            Taken::End => {
+            PipeRead::Some(bytes) => self.hold.read(bytes)?,
+            PipeRead::Nothing => return Ok(0),
+            PipeRead::End => {
                 source.ended = true;
                 return Ok(0);
             }
@@ -198,7 +198,7 @@ impl Mover {
 
     /// Records the length of logs that have grown, and shortens logs that are too long.
     fn look(&mut self) -> io::Result<Alive> {
-        let due = |source: &Source| source.grown.is_some_and(|since| source.ended || since.elapsed() >= LOOK_AFTER);
+        let due = |source: &LoggedPipe| source.grown.is_some_and(|since| source.ended || since.elapsed() >= LOOK_AFTER);
         if !self.sources.iter().any(due) {
             return Ok(true);
         }
@@ -215,7 +215,7 @@ impl Mover {
 
     fn drop_ended(&mut self) -> io::Result<Alive> {
         for ended in self.sources.extract_if(.., |source| source.ended) {
-            match self.runner.send(&FromMover::Ended(ended.number), &[]) {
+            match self.runner.send(&FromLogWriter::Ended(ended.number), &[]) {
                 // The socket is full only if the runner hangs. The next mover will then report that this pipe has ended.
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Ok(false),
                 _ => {}
@@ -231,11 +231,11 @@ impl Mover {
     }
 
     fn report_ready(&mut self) -> io::Result<Alive> {
-        self.runner.send(&FromMover::Ready, &[])?;
+        self.runner.send(&FromLogWriter::Ready, &[])?;
         loop {
             match self.runner.wait()? {
                 None => return Ok(false),
-                Some((ToMover::GoOn, _)) => return Ok(true),
+                Some((ToLogWriter::GoOn, _)) => return Ok(true),
                 Some(message) => self.waiting.push_back(message),
             }
         }
@@ -249,7 +249,7 @@ struct Hold(File);
 impl Hold {
     const HEADER: usize = 16;
 
-    fn fill(&self, source: &Source) -> io::Result<Taken> {
+    fn fill(&self, source: &LoggedPipe) -> io::Result<PipeRead> {
         self.clear()?;
         self.0.write_all_at(&[source.number.to_le_bytes(), source.length.to_le_bytes()].concat(), 0)?;
         pipe::take(&source.pipe, &self.0, Self::HEADER as u64, PIECE)
@@ -280,7 +280,7 @@ impl Hold {
 }
 
 /// One pipe and its log.
-struct Source {
+struct LoggedPipe {
     number: u64,
     pipe: OwnedFd,
     log: LogFile,
@@ -290,16 +290,16 @@ struct Source {
     /// When the log first grew after its length was last recorded. `None`: it has not grown since.
     grown: Option<Instant>,
     /// Output that is missing from the log, and has not been noted there yet.
-    lost: Lost,
+    lost: LostOutput,
     /// All output that is missing from the log, and how much of it was reported to the runner.
-    lost_in_total: Lost,
-    lost_reported: Lost,
+    lost_in_total: LostOutput,
+    lost_reported: LostOutput,
     ended: bool,
 }
 
-impl Source {
-    fn new(number: u64, pipe: OwnedFd, log: LogFile) -> Source {
-        let mut source = Source {
+impl LoggedPipe {
+    fn new(number: u64, pipe: OwnedFd, log: LogFile) -> LoggedPipe {
+        let mut source = LoggedPipe {
             number,
             pipe,
             log,
@@ -330,29 +330,29 @@ impl Source {
         let offset = offset.unwrap_or(self.length);
         match &self.file {
             Some(file) if file.write_all_at(output, offset).is_ok() => self.length = self.length.max(offset + output.len() as u64),
-            _ => self.lose(Lost::of(output)),
+            _ => self.lose(LostOutput::of(output)),
         }
         self.grown.get_or_insert_with(Instant::now);
     }
 
-    fn lose(&mut self, lost: Lost) {
+    fn lose(&mut self, lost: LostOutput) {
         self.lost.add(lost);
         self.lost_in_total.add(lost);
     }
 
     /// The message that tells the runner about lost output, if one is due: after the first loss, and each time the amount has doubled.
-    fn news(&mut self) -> Option<FromMover> {
+    fn news(&mut self) -> Option<FromLogWriter> {
         let (total, reported) = (self.lost_in_total, self.lost_reported);
         if total.bytes == 0 || total.bytes < 2 * reported.bytes || total == reported {
             return None;
         }
         self.lost_reported = total;
-        Some(FromMover::Lost { pipe: self.number, lost: total })
+        Some(FromLogWriter::Lost { pipe: self.number, lost: total })
     }
 
     /// Writes a line into the log that says how much output is missing. If that fails, the mover tries again at the next output.
     fn tell_lost(&mut self) {
-        let (Lost { lines, bytes: bytes @ 1.. }, Some(file)) = (self.lost, &self.file) else { return };
+        let (LostOutput { lines, bytes: bytes @ 1.. }, Some(file)) = (self.lost, &self.file) else { return };
         let mut last = [b'\n'];
         if self.length > 0 {
             let _ = file.read_exact_at(&mut last, self.length - 1);
@@ -361,7 +361,7 @@ impl Source {
         let note = format!("{begin}disco: {lines} lines ({bytes} bytes) are missing here, because writing to the disk failed\n");
         if file.write_all_at(note.as_bytes(), self.length).is_ok() {
             self.length += note.len() as u64;
-            self.lost = Lost::default();
+            self.lost = LostOutput::default();
             self.grown.get_or_insert_with(Instant::now);
         }
     }

@@ -13,7 +13,7 @@ use crate::{
     record::TaskFile,
     setup::{
         context,
-        context::{BESIDE, Means},
+        context::{BESIDE, RunnerContext},
     },
 };
 use async_channel::{Receiver, Sender};
@@ -22,7 +22,7 @@ use disco_model::{
     services::{
         migration::awaits_program,
         runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, TerminalSize},
-        task::Exit,
+        task::ProcessExit,
     },
 };
 use disco_os::{
@@ -70,24 +70,24 @@ const HANG_UP_LOOK: Duration = Duration::from_secs(1);
 
 /// The task beside which a program runs.
 #[derive(Clone)]
-pub(crate) struct Beside {
+pub(crate) struct ExecTarget {
     pub node: Arc<NodeInfo>,
     pub task: TaskFile,
     /// Whether the task's own program has started. `disco exec` is refused until then.
     pub has_begun: bool,
-    pub means: Means,
+    pub means: RunnerContext,
     /// This channel closes when all programs that run beside tasks must end.
     pub over: Receiver<()>,
 }
 
-impl Beside {
+impl ExecTarget {
     /// Whether this is a task of `disco run`, which exists only to run this program.
     pub(crate) fn is_single(&self) -> bool {
         awaits_program(&self.task.order.service)
     }
 
     /// Replaces the user in this copy of the task's declaration. So the same rules apply as for a user that a service declares.
-    pub(crate) fn with_user(mut self, user: Option<String>) -> Result<Beside, String> {
+    pub(crate) fn with_user(mut self, user: Option<String>) -> Result<ExecTarget, String> {
         if self.task.image.is_none() && user.as_ref().is_some_and(|user| user.contains(':')) {
             return Err("a group can be chosen only in a container: name the user alone".into());
         }
@@ -100,13 +100,13 @@ impl Beside {
 /// `user`: the program runs as this user, and not as the task's.
 pub(crate) async fn serve(
     stream: &Async<UnixStream>,
-    beside: Result<Beside, String>,
+    beside: Result<ExecTarget, String>,
     order: ExecOrder,
     user: Option<String>,
 ) -> io::Result<()> {
     let beside = beside.and_then(|beside| if beside.has_begun { Ok(beside) } else { Err("the task has not started yet".into()) });
     if let Some(signal) = order.signal {
-        let send = |beside: Beside| {
+        let send = |beside: ExecTarget| {
             let sent = beside.task.process().hold().and_then(|held| held.map_or(Ok(false), |process| process.signal(signal.into())));
             sent.map_err(|error| format!("cannot send the signal {signal}: {error}"))
         };
@@ -114,7 +114,7 @@ pub(crate) async fn serve(
             return frame::send(&mut &*stream, &ExecOutput::Refused(why)).await;
         }
         frame::send(&mut &*stream, &ExecOutput::Started).await?;
-        return frame::send(&mut &*stream, &ExecOutput::Ended(Exit::Code(0))).await;
+        return frame::send(&mut &*stream, &ExecOutput::Ended(ProcessExit::Code(0))).await;
     }
     let started = match beside.and_then(|beside| beside.with_user(user)) {
         Ok(beside) => {
@@ -145,7 +145,7 @@ pub(crate) struct Running {
 impl Running {
     /// Reaps the program. The processes that it left behind go to the task `heir`; without one, they are killed. Only the first call does
     /// this. The work continues even if the caller drops the future.
-    fn finish(&self, heir: Option<Arc<TaskFile>>) -> impl Future<Output = Exit> + Send + 'static {
+    fn finish(&self, heir: Option<Arc<TaskFile>>) -> impl Future<Output = ProcessExit> + Send + 'static {
         let (pid, group, first) = (self.pid, self.group.clone(), !self.is_over.swap(true, Ordering::Relaxed));
         let status = helpers::unblock(move || {
             if !first {
@@ -167,7 +167,7 @@ impl Running {
                 matches!(ProcessHandle::of_child(pid).and_then(|process| process.wait(std::time::Duration::from_secs(2))), Ok(false));
             if lingers && std::thread::Builder::new().spawn(reap.clone()).is_ok() { None } else { reap() }
         });
-        async { status.await.map_or(Exit::Unknown, Exit::from) }
+        async { status.await.map_or(ProcessExit::Unknown, ProcessExit::from) }
     }
 }
 
@@ -179,7 +179,7 @@ impl Drop for Running {
 }
 
 /// Starts a program, but does not wait for it to exit. Starting it blocks the calling thread.
-pub(crate) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, RunnerError> {
+pub(crate) fn start(beside: &ExecTarget, order: &ExecOrder) -> Result<Running, RunnerError> {
     let task = &beside.task;
     // The program gets the same limits as the task, but its own control group. In the task's group, the program would keep the task from
     // ending.
@@ -213,7 +213,7 @@ fn failed(error: io::Error) -> RunnerError {
     cannot("run it")(error)
 }
 
-fn start_on_node(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), RunnerError> {
+fn start_on_node(beside: &ExecTarget, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), RunnerError> {
     let task = &beside.task;
     let user = beside.means.users.user_of(&task.order)?;
     let mut environment = start::environment(&beside.node, &task.order, &order.secrets, user.as_ref(), &task.ports);
@@ -240,7 +240,7 @@ fn start_on_node(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>
     Ok((pid, ours))
 }
 
-fn start_in_container(beside: &Beside, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), RunnerError> {
+fn start_in_container(beside: &ExecTarget, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), RunnerError> {
     let (theirs, ours) = match order.terminal {
         Some(size) => container::open_terminal(&beside.task).and_then(|ends| terminal(ends, size)).map_err(failed)?,
         None => pipes().map_err(failed)?,
@@ -348,7 +348,12 @@ impl Running {
     /// Waits until the program has ended, and kills it if that takes too long. Returns its exit status (`None` if it was killed) and the
     /// last `kept` bytes of its output. The whole result is `None` if the wait was aborted because the runner is being upgraded. When this
     /// returns, none of the program's processes is left.
-    pub(crate) async fn until_ended(mut self, patience: Duration, kept: usize, over: &Receiver<()>) -> Option<(Option<Exit>, Vec<u8>)> {
+    pub(crate) async fn until_ended(
+        mut self,
+        patience: Duration,
+        kept: usize,
+        over: &Receiver<()>,
+    ) -> Option<(Option<ProcessExit>, Vec<u8>)> {
         self.input = None;
         let (outputs, written) = async_channel::bounded(AHEAD);
         let mut last = Vec::new();

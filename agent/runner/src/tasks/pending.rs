@@ -8,7 +8,7 @@ use crate::{
     error::RunnerError,
     record::TaskFile,
     setup::{
-        context::Means,
+        context::RunnerContext,
         link_wait::{give_up, until_free, until_open},
     },
 };
@@ -16,7 +16,7 @@ use async_channel::Receiver;
 use disco_model::{base::error_chain::with_causes, services::service::ServiceSpec};
 use disco_os::{
     helpers,
-    syscall::{ExecFailure, HeldChild, Step},
+    syscall::{ExecFailure, ExecStep, HeldChild},
 };
 use std::{
     net::SocketAddr,
@@ -24,22 +24,22 @@ use std::{
 };
 
 /// Each variant also has the ports that the program must wait for (see `ports::closing`).
-pub(crate) enum Building {
-    Container(container::Building, Vec<SocketAddr>),
+pub(crate) enum PendingTask {
+    Container(container::PendingContainer, Vec<SocketAddr>),
     Program(HeldProgram, Vec<SocketAddr>),
 }
 
-impl Building {
+impl PendingTask {
     /// Waits until the program runs. `opened`: gets a message when the task's links are open.
     ///
     /// # Errors
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
     pub(crate) async fn finish(self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), RunnerError> {
-        let (Building::Container(_, closing) | Building::Program(_, closing)) = &self;
+        let (PendingTask::Container(_, closing) | PendingTask::Program(_, closing)) = &self;
         until_free(closing, &must_stop).await;
         match self {
-            Building::Container(building, _) => building.finish(opened, must_stop).await,
-            Building::Program(program, _) => {
+            PendingTask::Container(building, _) => building.finish(opened, must_stop).await,
+            PendingTask::Program(program, _) => {
                 until_open(&program.task, opened).await;
                 let release = move || {
                     let HeldProgram { child, path, mut task, means } = program;
@@ -57,18 +57,18 @@ pub(crate) struct HeldProgram {
     pub child: HeldChild,
     pub path: PathBuf,
     pub task: TaskFile,
-    pub means: Means,
+    pub means: RunnerContext,
 }
 
 /// Builds a message for the user that says why the program could not be started.
 pub(crate) fn words(failure: ExecFailure, spec: &ServiceSpec, path: &Path) -> RunnerError {
     let what = match failure.step {
-        Step::Session => "start a session".into(),
-        Step::Descriptors => "close descriptors".into(),
-        Step::Limits => "set its limits".into(),
-        Step::Identity => format!("become user `{}`", spec.user.as_deref().unwrap_or_default()),
-        Step::Cwd => format!("enter {}", spec.cwd.as_deref().unwrap_or("/")),
-        Step::Exec => format!("run {}", path.display()),
+        ExecStep::Session => "start a session".into(),
+        ExecStep::Descriptors => "close descriptors".into(),
+        ExecStep::Limits => "set its limits".into(),
+        ExecStep::Identity => format!("become user `{}`", spec.user.as_deref().unwrap_or_default()),
+        ExecStep::Cwd => format!("enter {}", spec.cwd.as_deref().unwrap_or("/")),
+        ExecStep::Exec => format!("run {}", path.display()),
     };
     RunnerError::Io { what, source: failure.source }
 }

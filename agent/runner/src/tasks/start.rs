@@ -6,16 +6,16 @@
 
 use super::{
     kill::end_last_run,
-    pending::{Building, HeldProgram, words},
+    pending::{HeldProgram, PendingTask, words},
 };
 use crate::{
     container,
     container::network::switch::SharedSwitch,
     error::{RunnerError, cannot},
     setup::{
-        context::{Means, Request, Stage, Started, link_variables, marks, unrecorded},
+        context::{RunnerContext, StartRequest, StartedTask, TaskResources, link_variables, marks, unrecorded},
         ports,
-        ports::Reserved,
+        ports::ReservedPorts,
     },
 };
 use disco_model::{
@@ -26,7 +26,7 @@ use disco_model::{
     },
     services::{migration::awaits_program, runner::NodeInfo, task::TaskOrder},
 };
-use disco_os::{own_address::own_address, reserve::Reserve, syscall, syscall::Program, user::User};
+use disco_os::{own_address::own_address, reserve::DiskReserve, syscall, syscall::Program, user::User};
 use std::{
     collections::{BTreeMap, BTreeSet},
     env,
@@ -43,17 +43,17 @@ const WAITING: [&str; 2] = ["sleep", "2147483647"];
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Starts a task's program. Blocks the thread until the record is on the disk and exec has succeeded or failed. If the result contains a
-/// `Building`, the program is not running yet, and the caller starts it with `Building::finish`.
+/// `PendingTask`, the program is not running yet, and the caller starts it with `PendingTask::finish`.
 ///
 /// # Errors
 /// The program could not be started. The error is a message for the user. No process of the task is left running.
 pub(crate) fn start(
     node: &NodeInfo,
-    means: &Means,
+    means: &RunnerContext,
     switch: &SharedSwitch,
-    request: Request,
+    request: StartRequest,
     taken: &BTreeSet<u16>,
-) -> Result<(Started, Option<Building>), RunnerError> {
+) -> Result<(StartedTask, Option<PendingTask>), RunnerError> {
     let before = means.tasks.read(request.order.number).map_err(cannot("read the record of its last run"))?;
     if let Some(before) = &before {
         end_last_run(before).map_err(|source| RunnerError::Failed { what: "its last run has not ended".into(), source })?;
@@ -61,13 +61,13 @@ pub(crate) fn start(
     if let Some(found) = &request.order.port_in_use {
         return Err(ports::in_use(found.port.public, &found.holder).into());
     }
-    Reserve::of(means.tasks.top()).make_way();
+    DiskReserve::of(means.tasks.top()).make_way();
     means.lease.check(&request.order.spec)?;
     if request.order.spec.container.is_some() {
         let (started, building) = container::start(node, means, switch, request, before, taken)?;
         let binds_on_node = started.task.order.spec.container.as_ref().is_some_and(|container| container.host_network);
         let closing = if binds_on_node { ports::closing(&started.task, own_address(&node.host)) } else { Vec::new() };
-        return Ok((started, Some(Building::Container(building, closing))));
+        return Ok((started, Some(PendingTask::Container(building, closing))));
     }
     let order = &request.order;
     let spec = &order.spec;
@@ -83,7 +83,7 @@ pub(crate) fn start(
     };
     let path = resolve(&command, &environment, &cwd)?;
     let program = program(&path, &command, &environment, &cwd, user.as_ref())?;
-    let mut stage = Stage::set(means, order, request.restarts, program.identity.as_ref())?;
+    let mut stage = TaskResources::set(means, order, request.restarts, program.identity.as_ref())?;
     let program = Program { nice: stage.nice(spec), ..program };
     let started = stage.fork(&program).and_then(|child| {
         let (task, process) = stage.describe(node, request, child.pid, ports)?;
@@ -95,7 +95,7 @@ pub(crate) fn start(
             ));
         }
         let held = if task.order.spec.links.is_some() || !closing.is_empty() {
-            Some(Building::Program(HeldProgram { child, path, task: task.clone(), means: means.clone() }, closing))
+            Some(PendingTask::Program(HeldProgram { child, path, task: task.clone(), means: means.clone() }, closing))
         } else {
             child.release().map_err(|failure| words(failure, &task.order.spec, &path))?;
             None
@@ -103,7 +103,7 @@ pub(crate) fn start(
         Ok((task, process, held))
     });
     match started {
-        Ok((task, process, held)) => Ok((Started { task, process, output: stage.output, reserved: Reserved::default() }, held)),
+        Ok((task, process, held)) => Ok((StartedTask { task, process, output: stage.output, reserved: ReservedPorts::default() }, held)),
         Err(why) => {
             stage.strike(means);
             Err(why)

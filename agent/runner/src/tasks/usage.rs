@@ -5,12 +5,12 @@
 
 use super::kill;
 use crate::record::TaskFile;
-use disco_model::services::runner::{TaskUsage, Usage};
+use disco_model::services::runner::{NodeUsage, TaskUsage};
 use disco_os::syscall;
 use std::{fs, path::Path};
 
-pub(crate) fn of_tasks(tasks: Vec<TaskFile>) -> Usage {
-    Usage { tasks: tasks.iter().map(of_task).collect() }
+pub(crate) fn of_tasks(tasks: Vec<TaskFile>) -> NodeUsage {
+    NodeUsage { tasks: tasks.iter().map(of_task).collect() }
 }
 
 fn of_task(task: &TaskFile) -> TaskUsage {

@@ -10,13 +10,13 @@ use super::{kill, kill::sweep, open_ports};
 use crate::{
     cgroups::{groups, groups::Cgroups},
     container,
-    record::{Stopping, TaskFile, Tasks},
-    task_logs::output::Moving,
+    record::{StopRecord, TaskFile, TaskRecords},
+    task_logs::output::TaskOutput,
 };
 use async_channel::Receiver;
 use disco_model::{
     base::units,
-    services::task::{Exit, TaskEvent},
+    services::task::{ProcessExit, TaskEvent},
 };
 use disco_os::{
     helpers, syscall,
@@ -51,13 +51,13 @@ const LAST_WORDS: Duration = Duration::from_millis(500);
 static SEARCHES: Semaphore = Semaphore::new(SEARCHES_MAX);
 const SEARCHES_MAX: usize = 8;
 
-/// The value of `Stopping::signal` while the task is draining. A draining task gets no signal until its clients have closed their
+/// The value of `StopRecord::signal` while the task is draining. A draining task gets no signal until its clients have closed their
 /// connections.
 const NO_SIGNAL_YET: i32 = 0;
 
 /// A request to end the task.
 #[derive(Clone, Debug)]
-pub(crate) struct StopWish {
+pub(crate) struct StopRequest {
     pub signal: u32,
     pub timeout_ms: u64,
     /// If set, the task is reported as failed with this reason, whatever its exit code is. `None`: this is an ordinary stop.
@@ -66,25 +66,25 @@ pub(crate) struct StopWish {
     pub drains: bool,
 }
 
-impl StopWish {
-    pub(crate) const KILL: StopWish = StopWish { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
+impl StopRequest {
+    pub(crate) const KILL: StopRequest = StopRequest { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
 }
 
-pub(crate) struct Watched {
+pub(crate) struct WatchedTask {
     pub task: TaskFile,
-    pub tasks: Tasks,
+    pub tasks: TaskRecords,
     pub cgroups: Option<Arc<Cgroups>>,
-    pub wishes: Receiver<StopWish>,
+    pub wishes: Receiver<StopRequest>,
     /// Whether the task's first process is a child of this process. If so, its pid cannot be reused until we reap it. If an earlier runner
     /// process started the task, its parent is init instead.
     pub is_child: bool,
     /// `None`: the task was started by an older release and writes to its log by itself.
-    pub output: Option<Moving>,
+    pub output: Option<TaskOutput>,
 }
 
 enum Event {
     Ended,
-    Wish(StopWish),
+    Wish(StopRequest),
     Late,
 }
 
@@ -95,21 +95,21 @@ struct Stop {
     deadline: Option<Instant>,
     /// The last signal that was sent to the process group of the task's first process.
     told_group: Option<i32>,
-    /// The first `StopWish::failure`.
+    /// The first `StopRequest::failure`.
     failure: Option<String>,
 }
 
 impl Stop {
     /// Continues a stop that was begun by an earlier runner, or by this runner before its program was replaced.
-    fn resume(begun: Option<Stopping>, failure: Option<String>) -> Stop {
-        let Some(Stopping { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else {
+    fn resume(begun: Option<StopRecord>, failure: Option<String>) -> Stop {
+        let Some(StopRecord { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else {
             return Stop { failure, ..Stop::default() };
         };
         let left = Duration::from_millis(until_ms).saturating_sub(monotonic());
         Stop { deadline: Some(Instant::now() + left), told_group: Some(signal), failure }
     }
 
-    fn ask(&mut self, wish: &StopWish) -> i32 {
+    fn ask(&mut self, wish: &StopRequest) -> i32 {
         let end = Instant::now() + Duration::from_millis(wish.timeout_ms);
         self.deadline = Some(self.deadline.map_or(end, |before| before.min(end)));
         self.failure = self.failure.take().or_else(|| wish.failure.clone());
@@ -133,7 +133,7 @@ pub(crate) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
     all
 }
 
-impl Watched {
+impl WatchedTask {
     /// `process`: the task's first process. `None`: it has ended already. Also returns whether the end is in doubt (`shutdown.rs`).
     pub(crate) async fn until_ended(mut self, process: Option<ProcessHandle>) -> (TaskEvent, bool) {
         let has_run = process.is_some();
@@ -149,7 +149,7 @@ impl Watched {
                     // This can happen if no file descriptor is free. A task that we cannot watch must not keep running.
                     let failure = format!("killed: the runner cannot watch it: {error}");
                     log::error!("task {} is {failure}", self.task.id());
-                    stop.ask(&StopWish { failure: Some(failure), ..StopWish::KILL });
+                    stop.ask(&StopRequest { failure: Some(failure), ..StopRequest::KILL });
                 }
             }
         }
@@ -170,7 +170,7 @@ impl Watched {
     /// Waits until the task's first process has ended.
     async fn first_process(&mut self, process: &Async<ProcessHandle>, stop: &mut Stop) {
         let was_draining = self.task.stopping.is_some_and(|begun| begun.signal == NO_SIGNAL_YET);
-        let mut known = was_draining.then(|| Event::Wish(StopWish { drains: true, ..self.declared_stop() }));
+        let mut known = was_draining.then(|| Event::Wish(StopRequest { drains: true, ..self.declared_stop() }));
         loop {
             let event = match known.take() {
                 Some(event) => event,
@@ -205,23 +205,23 @@ impl Watched {
         }
     }
 
-    fn declared_stop(&self) -> StopWish {
+    fn declared_stop(&self) -> StopRequest {
         let spec = &self.task.order.spec;
-        StopWish { signal: spec.stop_signal, timeout_ms: spec.stop_timeout_ms, failure: None, drains: false }
+        StopRequest { signal: spec.stop_signal, timeout_ms: spec.stop_timeout_ms, failure: None, drains: false }
     }
 
     /// Waits until the task's clients have closed their connections or the timeout has expired. Then returns a stop request without
     /// `drains`, so that the signal is sent. If another event ends the wait earlier, returns that event.
-    async fn drain(&mut self, process: &Async<ProcessHandle>, wish: StopWish) -> Event {
+    async fn drain(&mut self, process: &Async<ProcessHandle>, wish: StopRequest) -> Event {
         let end = Instant::now() + Duration::from_millis(wish.timeout_ms);
         self.record_stop(&Stop { deadline: Some(end), ..Stop::default() }, NO_SIGNAL_YET).await;
         loop {
             let task = self.task.clone();
             if Instant::now() >= end || !search(move || open_ports::has_callers(&task)).await.unwrap_or(false) {
-                return Event::Wish(StopWish { drains: false, ..wish });
+                return Event::Wish(StopRequest { drains: false, ..wish });
             }
             match self.next(process, Some(Instant::now() + LOOK_MAX)).await {
-                Event::Late | Event::Wish(StopWish { drains: true, .. }) => {}
+                Event::Late | Event::Wish(StopRequest { drains: true, .. }) => {}
                 other => return other,
             }
         }
@@ -262,7 +262,7 @@ impl Watched {
     async fn record_stop(&mut self, stop: &Stop, signal: i32) {
         let Some(deadline) = stop.deadline else { return };
         let until = monotonic() + deadline.saturating_duration_since(Instant::now());
-        self.task.stopping = Some(Stopping { signal, until_ms: until.as_millis() as u64 });
+        self.task.stopping = Some(StopRecord { signal, until_ms: until.as_millis() as u64 });
         self.task.failure = stop.failure.clone();
         let (tasks, task) = (self.tasks.clone(), self.task.clone());
         if let Err(error) = search(move || tasks.write(&task)).await {
@@ -329,7 +329,7 @@ impl Watched {
 
     /// Kills the remaining processes, reaps the task and records how it ended. Repeats this until no process is left, however long that
     /// takes. Once a task is reported as ended, the cluster starts it again, and any remaining processes would run alongside the new copy.
-    async fn finish(&self, seen: Option<Exit>) -> TaskEvent {
+    async fn finish(&self, seen: Option<ProcessExit>) -> TaskEvent {
         loop {
             let (mut task, tasks, cgroups, is_child) = (self.task.clone(), self.tasks.clone(), self.cgroups.clone(), self.is_child);
             if let Some(event) = search(move || try_finish(&mut task, is_child, seen, &tasks, cgroups.as_deref())).await {
@@ -352,7 +352,7 @@ async fn signal_group(leader: u32, signal: i32) -> io::Result<()> {
 }
 
 /// The exit status of a process that is not our child. The kernel reports it only after the parent has reaped the process.
-async fn exit_of_other(process: &ProcessHandle) -> Option<Exit> {
+async fn exit_of_other(process: &ProcessHandle) -> Option<ProcessExit> {
     for wait_ms in [0, 1, 4, 16, 64] {
         async_io::Timer::after(Duration::from_millis(wait_ms)).await;
         if let Some(status) = process.status() {
@@ -363,14 +363,21 @@ async fn exit_of_other(process: &ProcessHandle) -> Option<Exit> {
 }
 
 /// Makes one attempt to kill the remaining processes, clean up and record the exit. Returns `None` if some processes of the task are left.
-fn try_finish(task: &mut TaskFile, is_child: bool, seen: Option<Exit>, tasks: &Tasks, cgroups: Option<&Cgroups>) -> Option<TaskEvent> {
+fn try_finish(
+    task: &mut TaskFile,
+    is_child: bool,
+    seen: Option<ProcessExit>,
+    tasks: &TaskRecords,
+    cgroups: Option<&Cgroups>,
+) -> Option<TaskEvent> {
     if let Err(error) = sweep(task, is_child) {
         log::error!("task {} has not ended yet: {error}", task.id());
         return None;
     }
-    let exit = seen.or_else(|| is_child.then(|| syscall::collect(task.pid)).flatten().map(Exit::from)).unwrap_or(Exit::Unknown);
+    let exit =
+        seen.or_else(|| is_child.then(|| syscall::collect(task.pid)).flatten().map(ProcessExit::from)).unwrap_or(ProcessExit::Unknown);
     if let (Some(cgroups), Some(leaf)) = (cgroups, &task.cgroup) {
-        if exit == Exit::Signal(SIGKILL)
+        if exit == ProcessExit::Signal(SIGKILL)
             && let Some(reason) = groups::ran_out_of_memory(Path::new(leaf))
         {
             let limit = task.order.spec.memory.map_or_else(String::new, |bytes| format!(" of {}", units::size(bytes)));

@@ -1,7 +1,7 @@
 //! The native functions from which `prelude.js` builds the objects that scripts see: for example timers, `fetch`, `run`, and requests to
 //! the host. The host is the parent process, which started this process to run the script. Boa is the JavaScript engine.
 //!
-//! Each asynchronous request gets a number, and the script gets a promise for it. The `Bridge` stores the promise's resolve and reject
+//! Each asynchronous request gets a number, and the script gets a promise for it. The `BindingState` stores the promise's resolve and reject
 //! functions under that number. The answer arrives later as an [`Event`] with the same number. So while a request is open, no Rust future
 //! is pending and nothing borrows the engine.
 
@@ -26,17 +26,17 @@ use boa_engine::{
 use serde_json::Value;
 
 use super::{
-    channel::{Event, Line},
+    channel::{Event, HostChannel},
     console,
     console::Console,
     exception::describe,
     fetch,
-    job_queue::Lane,
+    job_queue::JobQueue,
     jobs::Jobs,
     run,
 };
 use crate::{
-    frame::{Home, Mode, ToHost},
+    frame::{ProjectContext, ScriptMode, ToHost},
     spec,
 };
 use disco_model::{
@@ -49,19 +49,19 @@ use disco_model::{
 };
 
 /// The state that all native functions share. There is one per process, and it is stored in Boa's context, where each function looks it up.
-pub(super) struct Bridge {
+pub(super) struct BindingState {
     pub jobs: Rc<Jobs>,
-    pub line: Line,
-    pub mode: Cell<Mode>,
+    pub line: HostChannel,
+    pub mode: Cell<ScriptMode>,
     pub console: RefCell<Console>,
     events: Sender<Event>,
     requests: RefCell<BTreeMap<u64, Request>>,
     last_request: Cell<u64>,
-    pub fetches: Lane,
-    pub commands: Lane,
+    pub fetches: JobQueue,
+    pub commands: JobQueue,
     rehearsal: bool,
     confined: bool,
-    pub home: Option<Home>,
+    pub home: Option<ProjectContext>,
     started: Instant,
 }
 
@@ -73,26 +73,26 @@ struct Request {
     fetch: Option<fetch::Request>,
 }
 
-impl Bridge {
+impl BindingState {
     pub(super) fn new(
         jobs: Rc<Jobs>,
-        line: Line,
+        line: HostChannel,
         events: Sender<Event>,
-        home: Option<Home>,
+        home: Option<ProjectContext>,
         commands_max: usize,
         rehearsal: bool,
         confined: bool,
-    ) -> Bridge {
-        Bridge {
+    ) -> BindingState {
+        BindingState {
             jobs,
             line,
-            mode: Cell::new(Mode::Client),
+            mode: Cell::new(ScriptMode::Client),
             console: RefCell::default(),
             events,
             requests: RefCell::default(),
             last_request: Cell::new(0),
-            fetches: Lane::new(FETCHES_MAX),
-            commands: Lane::new(commands_max),
+            fetches: JobQueue::new(FETCHES_MAX),
+            commands: JobQueue::new(commands_max),
             rehearsal,
             confined,
             home,
@@ -157,8 +157,8 @@ impl Bridge {
 /// The function type that Boa requires.
 type Native = fn(&JsValue, &[JsValue], &mut Context) -> JsResult<JsValue>;
 
-fn bridge(context: &Context) -> Rc<Bridge> {
-    context.get_data::<Rc<Bridge>>().expect("engine.rs inserts the bridge before any script runs").clone()
+fn bridge(context: &Context) -> Rc<BindingState> {
+    context.get_data::<Rc<BindingState>>().expect("engine.rs inserts the bridge before any script runs").clone()
 }
 
 /// Creates the object `native` for `prelude.js`.
@@ -210,7 +210,7 @@ fn host(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValu
 }
 
 /// Starts an operation that this process carries out without the host (`fetch`, `run`). Returns a promise of its result.
-fn outside(what: &str, context: &mut Context, begin: impl FnOnce(&Bridge, u64) -> Result<(), String>) -> JsResult<JsValue> {
+fn outside(what: &str, context: &mut Context, begin: impl FnOnce(&BindingState, u64) -> Result<(), String>) -> JsResult<JsValue> {
     let bridge = bridge(context);
     let (id, promise) = bridge.request(what.to_owned(), context)?;
     if bridge.rehearsal {
@@ -311,9 +311,9 @@ fn environment(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<Js
 /// `client`, `recording` or `live`.
 fn mode(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let mode = match bridge(context).mode.get() {
-        Mode::Client => js_string!("client"),
-        Mode::Recording => js_string!("recording"),
-        Mode::Live => js_string!("live"),
+        ScriptMode::Client => js_string!("client"),
+        ScriptMode::Recording => js_string!("recording"),
+        ScriptMode::Live => js_string!("live"),
     };
     Ok(mode.into())
 }

@@ -23,14 +23,14 @@ pub(super) enum Event {
 pub(crate) const THREAD_STACK_BYTES: usize = 512 * 1024;
 
 /// The socket to the host, and whether the host currently believes that the script is running.
-pub(super) struct Line {
+pub(super) struct HostChannel {
     socket: UnixStream,
     busy: Cell<bool>,
 }
 
-impl Line {
-    pub(super) fn new(socket: UnixStream) -> Line {
-        Line { socket, busy: Cell::new(true) }
+impl HostChannel {
+    pub(super) fn new(socket: UnixStream) -> HostChannel {
+        HostChannel { socket, busy: Cell::new(true) }
     }
 
     /// Sends a frame that is known to be within the size limit. If the host is gone, ends this process, because nothing is left to do.

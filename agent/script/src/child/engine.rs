@@ -21,13 +21,13 @@ use serde_json::Value;
 
 use super::{
     bindings,
-    bindings::Bridge,
+    bindings::BindingState,
     console,
-    exception::{EXPRESSION_NAME, PRELUDE_NAME, Trouble, describe, shortened},
+    exception::{EXPRESSION_NAME, PRELUDE_NAME, ScriptException, describe, shortened},
     jobs::Hooks,
     loader::Loader,
 };
-use crate::frame::{Arg, Mode, Modules, Target};
+use crate::frame::{Arg, CallTarget, Modules, ScriptMode};
 use disco_model::base::limits::SCRIPT_PRINTED_BYTES_MAX;
 
 const PRELUDE: &str = include_str!("prelude.js");
@@ -36,7 +36,7 @@ const HOOKS: [&str; 6] = ["init", "configure", "leader", "follower", "bootstrap"
 
 pub(super) struct Engine {
     context: Context,
-    bridge: Rc<Bridge>,
+    bridge: Rc<BindingState>,
     loader: Rc<Loader>,
     prelude: Prelude,
     exports: Option<JsObject>,
@@ -59,13 +59,13 @@ struct Prelude {
 pub(super) enum Progress {
     Running,
     Returned(JsValue),
-    Failed(Trouble),
+    Failed(ScriptException),
 }
 
 impl Engine {
     /// # Errors
     /// `prelude.js` has a bug (which the tests should catch).
-    pub(super) fn new(bridge: Rc<Bridge>, modules: Modules) -> JsResult<Engine> {
+    pub(super) fn new(bridge: Rc<BindingState>, modules: Modules) -> JsResult<Engine> {
         let loader = Rc::new(Loader::new(modules));
         let mut context = ContextBuilder::new()
             .job_executor(Rc::clone(&bridge.jobs))
@@ -102,7 +102,7 @@ impl Engine {
     ///
     /// # Errors
     /// The file cannot be read or parsed, or a timer's function has thrown an exception.
-    pub(super) fn load(&mut self, file: &str) -> Result<JsPromise, Trouble> {
+    pub(super) fn load(&mut self, file: &str) -> Result<JsPromise, ScriptException> {
         let module = self.loader.load(file, &mut self.context).map_err(|e| describe(e, &mut self.context))?;
         let promise = module.load_link_evaluate(&mut self.context);
         self.exports = None;
@@ -119,13 +119,13 @@ impl Engine {
     ///
     /// # Errors
     /// The exported `project` is not a string, or does not name the project to which cluster.js was applied.
-    pub(crate) fn check_project(&mut self) -> Result<(), Trouble> {
+    pub(crate) fn check_project(&mut self) -> Result<(), ScriptException> {
         let (Some(home), Some(exports)) = (self.bridge.home.clone(), &self.exports) else { return Ok(()) };
         let exported = exports.get(js_string!("project"), &mut self.context).map_err(|e| describe(e, &mut self.context))?;
         let exported = match exported.as_string() {
             Some(project) => project.to_std_string_lossy(),
             None if exported.is_undefined() => String::new(),
-            None => return Err(Trouble::new("`project` must be a string, like `export const project = \"blog\";`")),
+            None => return Err(ScriptException::new("`project` must be a string, like `export const project = \"blog\";`")),
         };
         if exported == home.project {
             return Ok(());
@@ -133,7 +133,7 @@ impl Engine {
         let says = if exported.is_empty() { "exports no `project`".to_owned() } else { format!("exports the project `{exported}`") };
         let to = if home.project.is_empty() { "the cluster's first project".to_owned() } else { format!("project `{}`", home.project) };
         let way = if exported.is_empty() { format!("; add `export const project = \"{}\";`", home.project) } else { String::new() };
-        Err(Trouble::new(format!("cluster.js {says}, but it was applied to {to}{way}")))
+        Err(ScriptException::new(format!("cluster.js {says}, but it was applied to {to}{way}")))
     }
 
     /// Names of the exported functions of the loaded module, and of its other exports.
@@ -158,18 +158,18 @@ impl Engine {
     /// # Errors
     /// A required function is missing, there is no cluster to pass, the expression cannot be parsed, or a function that is not `async` has
     /// thrown an exception.
-    pub(super) fn call(&mut self, target: &Target, args: Vec<Arg>, mode: Mode) -> Result<JsPromise, Trouble> {
+    pub(super) fn call(&mut self, target: &CallTarget, args: Vec<Arg>, mode: ScriptMode) -> Result<JsPromise, ScriptException> {
         let function = match target {
-            Target::Hook(name) => match self.exported(name)? {
+            CallTarget::Hook(name) => match self.exported(name)? {
                 None if name == "init" && self.is_further_project() => return self.known_cluster(),
-                None if mode == Mode::Client || name == "init" => {
-                    return Err(Trouble::new(format!("there is no exported function {name}()")));
+                None if mode == ScriptMode::Client || name == "init" => {
+                    return Err(ScriptException::new(format!("there is no exported function {name}()")));
                 }
                 function => function,
             },
-            Target::Configure => self.exported("configure")?,
-            Target::Registered(number) => Some(self.registered(*number)?),
-            Target::Expression { text, cluster } => return self.evaluate(text, cluster),
+            CallTarget::Configure => self.exported("configure")?,
+            CallTarget::Registered(number) => Some(self.registered(*number)?),
+            CallTarget::Expression { text, cluster } => return self.evaluate(text, cluster),
         };
         let context = &mut self.context;
         let mut values = Vec::new();
@@ -179,7 +179,7 @@ impl Engine {
                     let value = JsValue::from_json(&json, context).map_err(|e| describe(e, context))?;
                     self.prelude.named.call(&JsValue::undefined(), &[value], context).map_err(|e| describe(e, context))?
                 }
-                Arg::Handle => self.cluster.clone().ok_or_else(|| Trouble::new("init() has not returned a cluster yet"))?,
+                Arg::Handle => self.cluster.clone().ok_or_else(|| ScriptException::new("init() has not returned a cluster yet"))?,
             });
         }
         let returned = match function {
@@ -195,29 +195,29 @@ impl Engine {
 
     /// The cluster object for a script without init(). Only the first project may set options of the cluster, so all other projects may
     /// omit init().
-    fn known_cluster(&mut self) -> Result<JsPromise, Trouble> {
+    fn known_cluster(&mut self) -> Result<JsPromise, ScriptException> {
         let name = self.bridge.home.as_ref().map_or("", |home| home.cluster.as_str());
         let context = &mut self.context;
         let cluster = self.prelude.plain_cluster.call(&JsValue::undefined(), &[JsString::from(name).into()], context);
         cluster.and_then(|cluster| JsPromise::resolve(cluster, context)).map_err(|e| describe(e, context))
     }
 
-    fn exported(&mut self, name: &str) -> Result<Option<JsFunction>, Trouble> {
-        let exports = self.exports.clone().ok_or_else(|| Trouble::new("no module is loaded"))?;
+    fn exported(&mut self, name: &str) -> Result<Option<JsFunction>, ScriptException> {
+        let exports = self.exports.clone().ok_or_else(|| ScriptException::new("no module is loaded"))?;
         let context = &mut self.context;
         let arguments = [JsString::from(name).into(), exports.get(js_string!(name), context).unwrap_or_default()];
         let hook = self.prelude.hook.call(&JsValue::undefined(), &arguments, context).map_err(|e| describe(e, context))?;
         Ok(hook.as_object().and_then(JsFunction::from_object))
     }
 
-    fn registered(&mut self, number: u32) -> Result<JsFunction, Trouble> {
+    fn registered(&mut self, number: u32) -> Result<JsFunction, ScriptException> {
         let context = &mut self.context;
         let body = self.prelude.registered.call(&JsValue::undefined(), &[number.into()], context).map_err(|e| describe(e, context))?;
-        function(&body).map_err(|_| Trouble::new("the script registers fewer functions than before"))
+        function(&body).map_err(|_| ScriptException::new("the script registers fewer functions than before"))
     }
 
     /// Runs the text as an expression if it can be parsed as one, otherwise as statements (`return` gives their value).
-    fn evaluate(&mut self, text: &str, cluster: &str) -> Result<JsPromise, Trouble> {
+    fn evaluate(&mut self, text: &str, cluster: &str) -> Result<JsPromise, ScriptException> {
         let context = &mut self.context;
         let mut names = vec!["cluster".to_owned()];
         let mut values = vec![match &self.cluster {
@@ -273,43 +273,43 @@ impl Engine {
     ///
     /// # Errors
     /// init() returned something other than a cluster, or the value cannot be written as JSON.
-    pub(super) fn result(&mut self, target: &Target, value: JsValue, mode: Mode) -> Result<Value, Trouble> {
-        let is_init = matches!(target, Target::Hook(name) if name == "init");
+    pub(super) fn result(&mut self, target: &CallTarget, value: JsValue, mode: ScriptMode) -> Result<Value, ScriptException> {
+        let is_init = matches!(target, CallTarget::Hook(name) if name == "init");
         let encoder = match target {
-            Target::Hook(_) if is_init => &self.prelude.options_of,
-            Target::Hook(_) if mode == Mode::Client => &self.prelude.encode,
-            Target::Configure => &self.prelude.declared,
-            Target::Expression { .. } => &self.prelude.print,
-            Target::Hook(_) | Target::Registered(_) => return Ok(Value::Null),
+            CallTarget::Hook(_) if is_init => &self.prelude.options_of,
+            CallTarget::Hook(_) if mode == ScriptMode::Client => &self.prelude.encode,
+            CallTarget::Configure => &self.prelude.declared,
+            CallTarget::Expression { .. } => &self.prelude.print,
+            CallTarget::Hook(_) | CallTarget::Registered(_) => return Ok(Value::Null),
         };
         let text = encoder
             .call(&JsValue::undefined(), std::slice::from_ref(&value), &mut self.context)
             .map_err(|e| describe(e, &mut self.context))?;
         let text = text.as_string().map(|text| text.to_std_string_lossy());
-        if let Target::Expression { .. } = target {
+        if let CallTarget::Expression { .. } = target {
             let mut printed = text.unwrap_or_default();
             console::truncate(&mut printed, SCRIPT_PRINTED_BYTES_MAX);
             return Ok(printed.into());
         }
         if is_init {
             if text.is_none() {
-                return Err(Trouble::new(format!("init() must return a Cluster, not {}", shortened(value.display().to_string()))));
+                return Err(ScriptException::new(format!("init() must return a Cluster, not {}", shortened(value.display().to_string()))));
             }
             self.cluster = Some(value);
         }
         let json: Value = serde_json::from_str(text.as_deref().unwrap_or("null"))
-            .map_err(|e| Trouble::new(format!("the result cannot be converted to JSON: {e}")))?;
-        bindings::check_depth(&json, 0).map_err(Trouble::new)?;
+            .map_err(|e| ScriptException::new(format!("the result cannot be converted to JSON: {e}")))?;
+        bindings::check_depth(&json, 0).map_err(ScriptException::new)?;
         Ok(json)
     }
 
     /// Resolves or rejects the promise of request `id`.
-    pub(super) fn settle(&mut self, id: u64, result: Result<Value, String>) -> Result<(), Trouble> {
+    pub(super) fn settle(&mut self, id: u64, result: Result<Value, String>) -> Result<(), ScriptException> {
         let bridge = Rc::clone(&self.bridge);
         bridge.settle(id, result, &mut self.context).map_err(|e| describe(e, &mut self.context))
     }
 
-    fn run_jobs(&mut self) -> Result<(), Trouble> {
+    fn run_jobs(&mut self) -> Result<(), ScriptException> {
         let jobs = Rc::clone(&self.bridge.jobs);
         jobs.run(&mut self.context).map_err(|e| describe(e, &mut self.context))
     }
@@ -317,15 +317,15 @@ impl Engine {
 
 /// Corrects the line number of a syntax error in an expression. `evaluate` wraps the expression in a function, which adds one line before
 /// it.
-fn misspelt(trouble: Trouble, text: &str) -> Trouble {
+fn misspelt(trouble: ScriptException, text: &str) -> ScriptException {
     let place = trouble.message.rsplit_once(" at line ").and_then(|(what, place)| {
         let (line, column) = place.split_once(", col ")?;
         Some((what.trim_end_matches(','), line.parse::<usize>().ok()?.checked_sub(1)?, column))
     });
     match place {
-        Some((_, line, _)) if line > text.lines().count() => Trouble::new("SyntaxError: the expression is not complete"),
-        Some((what, 1, column)) => Trouble::new(format!("{what} (column {column})")),
-        Some((what, line, column)) => Trouble::new(format!("{what} (line {line}, column {column})")),
+        Some((_, line, _)) if line > text.lines().count() => ScriptException::new("SyntaxError: the expression is not complete"),
+        Some((what, 1, column)) => ScriptException::new(format!("{what} (column {column})")),
+        Some((what, line, column)) => ScriptException::new(format!("{what} (line {line}, column {column})")),
         None => trouble,
     }
 }

@@ -14,20 +14,20 @@ const STACK_LINES_SHOWN: usize = 12;
 
 /// The part of an exception that the user sees.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Trouble {
+pub(super) struct ScriptException {
     pub message: String,
     /// The stack lines that refer to the user's own files, innermost first; may be empty.
     pub stack: String,
 }
 
-impl Trouble {
-    pub(super) fn new(message: impl Into<String>) -> Trouble {
-        Trouble { message: message.into(), stack: String::new() }
+impl ScriptException {
+    pub(super) fn new(message: impl Into<String>) -> ScriptException {
+        ScriptException { message: message.into(), stack: String::new() }
     }
 }
 
 /// The message, like `TypeError: x is not a function`, and the stack lines that refer to the user's own files.
-pub(super) fn describe(error: JsError, context: &mut Context) -> Trouble {
+pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException {
     let value = match error.into_opaque(context) {
         Ok(value) => value,
         // An error of the engine itself, such as the recursion limit, cannot become a JavaScript value. Its text already includes the
@@ -35,12 +35,12 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> Trouble {
         Err(engine) => {
             let text = engine.to_string();
             let (message, stack) = text.split_once('\n').unwrap_or((&text, ""));
-            return Trouble { message: shortened(message.to_owned()), stack: own_lines(stack) };
+            return ScriptException { message: shortened(message.to_owned()), stack: own_lines(stack) };
         }
     };
     let Some(error) = value.as_object().filter(JsObject::is::<boa_engine::builtins::error::Error>) else {
         let thrown = value.as_string().map_or_else(|| value.display().to_string(), |text| text.to_std_string_lossy());
-        return Trouble::new(shortened(thrown));
+        return ScriptException::new(shortened(thrown));
     };
     // The script's getters may throw or return anything here. In that case, use an empty text.
     let mut word = |key: &str| {
@@ -52,7 +52,7 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> Trouble {
         ("", message) => message.to_owned(),
         (name, message) => format!("{name}: {message}"),
     };
-    let mut trouble = Trouble { message: shortened(message), stack: own_lines(&stack) };
+    let mut trouble = ScriptException { message: shortened(message), stack: own_lines(&stack) };
     if name == "ReferenceError" {
         place_unknown_name(&mut trouble, context);
     }
@@ -62,7 +62,7 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> Trouble {
 /// Corrects the position in the error for an undefined name. Boa reports a position that is too early, namely that of the preceding code in
 /// the same function. Undefined names are the most common mistake, so the correction is worth the effort. We search the source for the
 /// name, starting at the reported position, and use the first match.
-fn place_unknown_name(trouble: &mut Trouble, context: &Context) {
+fn place_unknown_name(trouble: &mut ScriptException, context: &Context) {
     let word = trouble.message.strip_prefix("ReferenceError: ").and_then(|m| m.strip_suffix(" is not defined"));
     let first = trouble.stack.lines().next().unwrap_or_default();
     let place = first.rsplit_once('(').map_or(first.trim_start().trim_start_matches("at "), |(_, place)| place.trim_end_matches(')'));

@@ -9,16 +9,16 @@ type Job = Box<dyn FnOnce()>;
 
 /// Starts up to `max` jobs at once. The caller must call `handle_finished` when a job has finished. The queue needs no limit of its own,
 /// because each job belongs to a request of the script, and `Bridge` limits the number of open requests.
-pub(super) struct Lane {
+pub(super) struct JobQueue {
     max: usize,
     running: Cell<usize>,
     waiting: RefCell<VecDeque<Job>>,
 }
 
-impl Lane {
+impl JobQueue {
     /// With `max` 0, one job runs at a time.
-    pub(super) fn new(max: usize) -> Lane {
-        Lane { max: max.max(1), running: Cell::new(0), waiting: RefCell::default() }
+    pub(super) fn new(max: usize) -> JobQueue {
+        JobQueue { max: max.max(1), running: Cell::new(0), waiting: RefCell::default() }
     }
 
     pub(super) fn start(&self, job: Job) {
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn jobs_beyond_the_maximum_wait_in_order() {
-        let (lane, started) = (Lane::new(2), Rc::new(RefCell::new(Vec::new())));
+        let (lane, started) = (JobQueue::new(2), Rc::new(RefCell::new(Vec::new())));
         let job = |i| {
             let started = Rc::clone(&started);
             Box::new(move || started.borrow_mut().push(i))

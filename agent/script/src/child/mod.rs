@@ -29,15 +29,15 @@ use std::{
 use boa_engine::{JsValue, object::builtins::JsPromise};
 
 use self::{
-    bindings::Bridge,
-    channel::{Event, Line, THREAD_STACK_BYTES, end_all},
+    bindings::BindingState,
+    channel::{Event, HostChannel, THREAD_STACK_BYTES, end_all},
     engine::{Engine, Progress},
-    exception::Trouble,
+    exception::ScriptException,
     jobs::Jobs,
 };
 use crate::{
     frame,
-    frame::{Mode, Target, ToChild, ToHost},
+    frame::{CallTarget, ScriptMode, ToChild, ToHost},
 };
 use disco_os::{syscall, syscall::Resource};
 
@@ -99,7 +99,7 @@ fn read_frames(socket: &UnixStream, events: &Sender<Event>) -> ! {
 
 struct Executor {
     engine: Engine,
-    bridge: Rc<Bridge>,
+    bridge: Rc<BindingState>,
     events: Receiver<Event>,
     current: Option<(Task, JsPromise)>,
     idle: Duration,
@@ -109,7 +109,7 @@ struct Executor {
 
 enum Task {
     Load,
-    Call { target: Target, mode: Mode },
+    Call { target: CallTarget, mode: ScriptMode },
 }
 
 impl Executor {
@@ -121,8 +121,8 @@ impl Executor {
         let (sender, events) = mpsc::channel();
         let (reading, to_main) = (socket.try_clone()?, sender.clone());
         thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || read_frames(&reading, &to_main))?;
-        let line = Line::new(socket);
-        let bridge = Rc::new(Bridge::new(Rc::new(Jobs::default()), line, sender, home, commands_max, rehearsal, confined));
+        let line = HostChannel::new(socket);
+        let bridge = Rc::new(BindingState::new(Rc::new(Jobs::default()), line, sender, home, commands_max, rehearsal, confined));
         let engine = Engine::new(Rc::clone(&bridge), modules).map_err(|e| io::Error::other(e.to_string()))?;
         syscall::limit_growth(memory_bytes)?;
         // Unmap the code pages, because much of the code that created the engine will not run again.
@@ -176,7 +176,7 @@ impl Executor {
         }
     }
 
-    fn begin(&mut self, task: Task, begun: Result<JsPromise, Trouble>) {
+    fn begin(&mut self, task: Task, begun: Result<JsPromise, ScriptException>) {
         match begun {
             Ok(promise) => self.current = Some((task, promise)),
             Err(trouble) => self.finish(Err(trouble)),
@@ -196,7 +196,7 @@ impl Executor {
             }
             Progress::Running if self.bridge.jobs.poll_deadline().is_some() => self.current = Some((task, promise)),
             Progress::Running => {
-                self.finish(Err(Trouble {
+                self.finish(Err(ScriptException {
                     message: "it waits for a promise that never resolves: no timer and no request is pending".to_owned(),
                     stack: String::new(),
                 }));
@@ -204,7 +204,7 @@ impl Executor {
         }
     }
 
-    fn answer(&mut self, task: &Task, value: JsValue) -> Result<ToHost, Trouble> {
+    fn answer(&mut self, task: &Task, value: JsValue) -> Result<ToHost, ScriptException> {
         match task {
             Task::Load => {
                 self.engine.check_project()?;
@@ -216,7 +216,7 @@ impl Executor {
     }
 
     /// Ends the current task and sends its answer. Also drops the task's remaining jobs and requests.
-    fn finish(&mut self, answer: Result<ToHost, Trouble>) {
+    fn finish(&mut self, answer: Result<ToHost, ScriptException>) {
         self.current = None;
         self.bridge.jobs.clear();
         self.bridge.forget_requests();
@@ -224,7 +224,7 @@ impl Executor {
         self.bridge.commands.clear();
         let last = self.bridge.console.borrow_mut().finish();
         self.bridge.show(last);
-        let failed = |trouble: Trouble| ToHost::Failed { message: trouble.message, stack: trouble.stack };
+        let failed = |trouble: ScriptException| ToHost::Failed { message: trouble.message, stack: trouble.stack };
         let answer = answer.unwrap_or_else(failed);
         if let Err(e) = self.bridge.line.try_send(&answer) {
             self.bridge.line.send(&ToHost::Failed { message: format!("the result is too large: {e}"), stack: String::new() });

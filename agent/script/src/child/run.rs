@@ -26,7 +26,7 @@ use crate::error::seconds;
 use disco_model::base::limits::{EXTERNAL_COMMAND_OUTPUT_BYTES_MAX, EXTERNAL_COMMAND_TIMEOUT_MS};
 use disco_os::{
     syscall,
-    syscall::{ProcessHandle, Ready, Resource, SIGKILL},
+    syscall::{PollInterest, ProcessHandle, Resource, SIGKILL},
 };
 
 /// When poll(2) reports a pipe as writable, this many bytes can be written without blocking (POSIX PIPE_BUF).
@@ -88,9 +88,9 @@ fn watch(mut child: Child, input: Vec<u8>, timeout: Duration) -> Result<Value, S
         Err(trouble) => {
             let _ = end(&mut child);
             Err(match trouble {
-                Trouble::TooLong => format!("took longer than {} and was stopped", seconds(timeout)),
-                Trouble::TooMuch => format!("wrote more than {} KiB and was stopped", EXTERNAL_COMMAND_OUTPUT_BYTES_MAX / 1024),
-                Trouble::Io(e) => format!("could not be watched: {e}"),
+                RunError::TooLong => format!("took longer than {} and was stopped", seconds(timeout)),
+                RunError::TooMuch => format!("wrote more than {} KiB and was stopped", EXTERNAL_COMMAND_OUTPUT_BYTES_MAX / 1024),
+                RunError::Io(e) => format!("could not be watched: {e}"),
             })
         }
     }
@@ -107,21 +107,21 @@ fn kill_group(child: &Child) {
     let _ = syscall::signal_group(child.id(), SIGKILL);
 }
 
-enum Trouble {
+enum RunError {
     TooLong,
     TooMuch,
     Io(io::Error),
 }
 
-impl From<io::Error> for Trouble {
-    fn from(e: io::Error) -> Trouble {
-        Trouble::Io(e)
+impl From<io::Error> for RunError {
+    fn from(e: io::Error) -> RunError {
+        RunError::Io(e)
     }
 }
 
 /// Writes the program's input and reads its output at the same time, until the program has ended. Then reads the rest of the output, for at
 /// most [`LAST_OUTPUT`].
-fn talk(child: &mut Child, mut input: &[u8], deadline: Instant) -> Result<(Vec<u8>, Vec<u8>), Trouble> {
+fn talk(child: &mut Child, mut input: &[u8], deadline: Instant) -> Result<(Vec<u8>, Vec<u8>), RunError> {
     let (mut stdin, mut out, mut err) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let mut process = Some(ProcessHandle::of_child(child.id())?);
@@ -132,9 +132,9 @@ fn talk(child: &mut Child, mut input: &[u8], deadline: Instant) -> Result<(Vec<u
         }
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return if process.is_some() { Err(Trouble::TooLong) } else { Ok((stdout, stderr)) };
+            return if process.is_some() { Err(RunError::TooLong) } else { Ok((stdout, stderr)) };
         }
-        let can_write = stdin.as_ref().map(|s| (s.as_fd(), Ready::Write));
+        let can_write = stdin.as_ref().map(|s| (s.as_fd(), PollInterest::Write));
         let wanted = [can_write, readable(out.as_ref()), readable(err.as_ref()), readable(process.as_ref())];
         let [can_write, out_ready, err_ready, ended] = syscall::poll(wanted, left)?;
         if can_write {
@@ -147,7 +147,7 @@ fn talk(child: &mut Child, mut input: &[u8], deadline: Instant) -> Result<(Vec<u
             drain(&mut err, &mut stderr)?;
         }
         if stdout.len() + stderr.len() > EXTERNAL_COMMAND_OUTPUT_BYTES_MAX {
-            return Err(Trouble::TooMuch);
+            return Err(RunError::TooMuch);
         }
         if ended {
             kill_group(child);
@@ -157,8 +157,8 @@ fn talk(child: &mut Child, mut input: &[u8], deadline: Instant) -> Result<(Vec<u
     Ok((stdout, stderr))
 }
 
-fn readable<P: AsFd>(pipe: Option<&P>) -> Option<(BorrowedFd<'_>, Ready)> {
-    pipe.map(|pipe| (pipe.as_fd(), Ready::Read))
+fn readable<P: AsFd>(pipe: Option<&P>) -> Option<(BorrowedFd<'_>, PollInterest)> {
+    pipe.map(|pipe| (pipe.as_fd(), PollInterest::Read))
 }
 
 /// A program may stop reading before its input ends (`head -1`). Then we stop writing, and that is not an error.

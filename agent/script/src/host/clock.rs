@@ -2,7 +2,7 @@
 //! process that runs the script.
 //!
 //! A script's bootstrap() may take half an hour, but it spends nearly all of that time waiting for machines, timers or the user. The limits
-//! therefore count only the time in which the script is running. The exception is `Bounds::whole`, which limits the elapsed time. The child
+//! therefore count only the time in which the script is running. The exception is `TimeLimits::whole`, which limits the elapsed time. The child
 //! reports when it starts to wait and when it continues. If a script runs for too long without a pause, we assume that it is in an endless
 //! loop.
 //!
@@ -11,13 +11,13 @@
 
 use std::time::{Duration, Instant};
 
-/// The wall-time limit for running without a pause is `Bounds::busy` multiplied by this factor. At that limit the host stops the script,
+/// The wall-time limit for running without a pause is `TimeLimits::busy` multiplied by this factor. At that limit the host stops the script,
 /// however little CPU time the script got.
 const STARVED_FACTOR: u32 = 6;
 
 /// Time limits of one load or hook.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Bounds {
+pub(super) struct TimeLimits {
     /// How much CPU time the script may use without a pause.
     pub busy: Duration,
     /// How much CPU time the script may use in total.
@@ -62,7 +62,7 @@ impl Watch {
 
 /// A measurement of the executor at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Look {
+pub(super) struct ExecutorSample {
     pub now: Instant,
     /// The CPU time that the process has used since it started.
     pub cpu: Duration,
@@ -70,29 +70,29 @@ pub(super) struct Look {
 
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    bounds: Bounds,
+    bounds: TimeLimits,
     /// When the script last started or resumed running; `None` while the script waits.
-    turn: Option<Look>,
+    turn: Option<ExecutorSample>,
     /// CPU time of all earlier runs.
     spent: Duration,
-    last: Look,
+    last: ExecutorSample,
     whole: Watch,
 }
 
 impl Clock {
     /// Creates a clock for a script that is currently running.
-    pub(super) fn new(bounds: Bounds, look: Look) -> Clock {
+    pub(super) fn new(bounds: TimeLimits, look: ExecutorSample) -> Clock {
         let whole = Watch { spent: Duration::ZERO, since: Some(look.now) };
         Clock { bounds, turn: Some(look), spent: Duration::ZERO, last: look, whole }
     }
 
     /// Call this when the script reports that it is running, or when the host has sent it a message that wakes it.
-    pub(crate) fn handle_busy(&mut self, look: Look) {
+    pub(crate) fn handle_busy(&mut self, look: ExecutorSample) {
         self.last = look;
         self.turn.get_or_insert(look);
     }
 
-    pub(crate) fn handle_waiting(&mut self, look: Look) {
+    pub(crate) fn handle_waiting(&mut self, look: ExecutorSample) {
         self.last = look;
         if let Some(turn) = self.turn.take() {
             self.spent += look.cpu.saturating_sub(turn.cpu);
@@ -106,7 +106,7 @@ impl Clock {
 
     /// Whether a limit is really exceeded. Reaching the deadline does not prove this, because the script may have used less CPU time than
     /// the wall time that has passed.
-    pub(super) fn is_over(&mut self, look: Look) -> bool {
+    pub(super) fn is_over(&mut self, look: ExecutorSample) -> bool {
         self.last = look;
         self.poll_deadline().is_some_and(|(at, _)| at <= look.now)
     }
@@ -114,7 +114,7 @@ impl Clock {
     /// The earliest time at which the script can exceed a limit, and which limit that is. This assumes that the script has a processor to
     /// itself from now on.
     pub(super) fn poll_deadline(&self) -> Option<(Instant, Verdict)> {
-        let Look { now, cpu } = self.last;
+        let ExecutorSample { now, cpu } = self.last;
         let running = self.turn.map(|turn| {
             let so_far = cpu.saturating_sub(turn.cpu);
             let hung = (now + left(self.bounds.busy, so_far)).min(turn.now + self.bounds.busy * STARVED_FACTOR);
@@ -142,8 +142,8 @@ mod tests {
     fn waiting_for_the_host_does_not_count_and_each_limit_has_its_verdict() {
         let start = Instant::now();
         // In this test, the script has a processor to itself: it gets CPU time whenever it runs.
-        let at = |ms: u64, cpu: u64| Look { now: start + MS(ms), cpu: MS(cpu) };
-        let mut clock = Clock::new(Bounds { busy: MS(100), total: MS(250), whole: Some(MS(10_000)), asking_counts: false }, at(0, 0));
+        let at = |ms: u64, cpu: u64| ExecutorSample { now: start + MS(ms), cpu: MS(cpu) };
+        let mut clock = Clock::new(TimeLimits { busy: MS(100), total: MS(250), whole: Some(MS(10_000)), asking_counts: false }, at(0, 0));
         assert_eq!(clock.poll_deadline(), Some((start + MS(100), Verdict::Hung)));
         // Let the script run for 90 ms, wait an hour for the host, and run for another 90 ms. That leaves 70 ms of the total.
         clock.handle_waiting(at(90, 90));
@@ -163,8 +163,8 @@ mod tests {
     #[test]
     fn a_script_that_gets_little_processor_time_may_take_longer() {
         let start = Instant::now();
-        let at = |ms: u64, cpu: u64| Look { now: start + MS(ms), cpu: MS(cpu) };
-        let bounds = Bounds { busy: MS(100), total: MS(1000), whole: None, asking_counts: false };
+        let at = |ms: u64, cpu: u64| ExecutorSample { now: start + MS(ms), cpu: MS(cpu) };
+        let bounds = TimeLimits { busy: MS(100), total: MS(1000), whole: None, asking_counts: false };
         // First case: the script shares a processor with other processes, and gets a fifth of the CPU time.
         let mut clock = Clock::new(bounds, at(0, 7));
         assert!(!clock.is_over(at(100, 27)));

@@ -11,14 +11,14 @@ use std::{pin::Pin, time::Duration};
 use serde_json::Value;
 
 use super::{
-    Break, ScriptHost,
-    declarations::Declared,
+    NoAnswer, ScriptHost,
+    declarations::Declarations,
     executor::State,
     options::{HostOps, ScriptOptions},
 };
 use crate::{
-    error::{Place, ScriptError, seconds},
-    frame::{Arg, Mode, Target},
+    error::{ScriptError, ScriptLocation, seconds},
+    frame::{Arg, CallTarget, ScriptMode},
 };
 use disco_model::projects::script::RegistrationKind;
 
@@ -32,15 +32,15 @@ impl ScriptHost {
 
     /// Evaluates the modules and calls init() and configure(). Any functions registered during this evaluation replace all earlier ones.
     /// Returns the name of the cluster that init() returned, and everything that was declared.
-    pub async fn configure(&mut self, ops: &dyn HostOps) -> Result<(String, Declared), ScriptError> {
+    pub async fn configure(&mut self, ops: &dyn HostOps) -> Result<(String, Declarations), ScriptError> {
         let mut attempt = 0;
         loop {
             attempt += 1;
             self.make_fresh();
             match self.configure_once(ops).await {
-                Err(Break::Idled) if attempt == 1 => self.stop(),
-                Err(Break::Idled) => return Err(self.gone_error(Some("configure()".into()))),
-                Err(Break::Error(e)) => return Err(e),
+                Err(NoAnswer::Idled) if attempt == 1 => self.stop(),
+                Err(NoAnswer::Idled) => return Err(self.gone_error(Some("configure()".into()))),
+                Err(NoAnswer::Error(e)) => return Err(e),
                 Ok((name, declared)) => {
                     self.declared = Some(declared.clone());
                     return Ok((name, declared));
@@ -50,7 +50,7 @@ impl ScriptHost {
     }
 
     /// Like `configure`, but for modules that are not stored yet: also checks their exports. Stored modules must keep running as they are.
-    pub async fn plan(&mut self, ops: &dyn HostOps) -> Result<(String, Declared), ScriptError> {
+    pub async fn plan(&mut self, ops: &dyn HostOps) -> Result<(String, Declarations), ScriptError> {
         let (name, mut declared) = self.configure(ops).await?;
         let warnings = self.exports.as_ref().expect("configure() has loaded the module").check();
         let failed = |message| ScriptError::Failed { place: self.place(None), message, stack: String::new() };
@@ -65,49 +65,49 @@ impl ScriptHost {
             return Ok(());
         }
         let args = vec![Arg::Handle, Arg::Json(argument)];
-        self.live(Target::Hook(name.to_owned()), args, State::Configured, ops).await.map(drop)
+        self.live(CallTarget::Hook(name.to_owned()), args, State::Configured, ops).await.map(drop)
     }
 
     /// Calls the function that was registered as `number`. Timers get no argument.
     pub async fn registered(&mut self, number: u32, argument: Value, ops: &dyn HostOps) -> Result<(), ScriptError> {
         let is_timer = matches!(self.kind(number), Some(RegistrationKind::Every { .. }));
         let args = if is_timer { Vec::new() } else { vec![Arg::Json(argument)] };
-        self.live(Target::Registered(number), args, State::Configured, ops).await.map(drop)
+        self.live(CallTarget::Registered(number), args, State::Configured, ops).await.map(drop)
     }
 
     /// Evaluates an expression (or statements) and returns the printed value. Without a cluster.js, the expression sees a cluster that is
     /// named by the argument `cluster` and has no options.
     pub async fn evaluate(&mut self, text: &str, cluster: &str, ops: &dyn HostOps) -> Result<String, ScriptError> {
-        let target = Target::Expression { text: text.to_owned(), cluster: cluster.to_owned() };
+        let target = CallTarget::Expression { text: text.to_owned(), cluster: cluster.to_owned() };
         let needed = if self.options.modules.has(FILE) { State::Initialized } else { State::Fresh };
         let value = self.live(target, Vec::new(), needed, ops).await?;
         Ok(value.as_str().unwrap_or_default().to_owned())
     }
 
-    async fn live(&mut self, target: Target, args: Vec<Arg>, needed: State, ops: &dyn HostOps) -> Result<Value, ScriptError> {
+    async fn live(&mut self, target: CallTarget, args: Vec<Arg>, needed: State, ops: &dyn HostOps) -> Result<Value, ScriptError> {
         let mut attempt = 0;
         loop {
             attempt += 1;
             let outcome = match self.get_ready(needed, ops).await {
-                Ok(()) => self.call_target(target.clone(), args.clone(), Mode::Live, ops).await,
+                Ok(()) => self.call_target(target.clone(), args.clone(), ScriptMode::Live, ops).await,
                 Err(why) => Err(why),
             };
             match outcome {
-                Err(Break::Idled) if attempt == 1 => self.stop(),
-                Err(Break::Idled) => return Err(self.gone_error(None)),
-                Err(Break::Error(e)) => return Err(e),
+                Err(NoAnswer::Idled) if attempt == 1 => self.stop(),
+                Err(NoAnswer::Idled) => return Err(self.gone_error(None)),
+                Err(NoAnswer::Error(e)) => return Err(e),
                 Ok(value) => return Ok(value),
             }
         }
     }
 
     /// Makes sure that an executor is running and has reached at least the state `needed`.
-    async fn get_ready(&mut self, needed: State, ops: &dyn HostOps) -> Result<(), Break> {
-        let quiet = Quiet(ops);
+    async fn get_ready(&mut self, needed: State, ops: &dyn HostOps) -> Result<(), NoAnswer> {
+        let quiet = SilentConsole(ops);
         if needed == State::Fresh {
             if self.state().is_none_or(|state| state == State::Working) {
                 self.stop();
-                self.spawn().await.map_err(Break::Error)?;
+                self.spawn().await.map_err(NoAnswer::Error)?;
             }
             return Ok(());
         }
@@ -115,7 +115,7 @@ impl ScriptHost {
             self.stop();
         }
         if needed < State::Configured {
-            return self.prepare(needed, Mode::Recording, &quiet).await.map_err(Break::Error);
+            return self.prepare(needed, ScriptMode::Recording, &quiet).await.map_err(NoAnswer::Error);
         }
         if self.state() == Some(State::Configured) {
             return Ok(());
@@ -129,17 +129,17 @@ impl ScriptHost {
             return Ok(());
         }
         self.stop();
-        let place = Place { file: FILE.to_owned(), hook: Some("configure()".to_owned()) };
-        Err(Break::Error(ScriptError::Failed { place, message: OTHER_REGISTRATIONS.to_owned(), stack: String::new() }))
+        let place = ScriptLocation { file: FILE.to_owned(), hook: Some("configure()".to_owned()) };
+        Err(NoAnswer::Error(ScriptError::Failed { place, message: OTHER_REGISTRATIONS.to_owned(), stack: String::new() }))
     }
 
-    async fn configure_once(&mut self, ops: &dyn HostOps) -> Result<(String, Declared), Break> {
-        self.prepare(State::Loaded, Mode::Recording, ops).await.map_err(Break::Error)?;
-        let options = self.call_target(Target::Hook("init".to_owned()), Vec::new(), Mode::Recording, ops).await?;
-        let value = self.call_target(Target::Configure, vec![Arg::Handle], Mode::Recording, ops).await?;
-        let declared = Declared::read(&value, &options).map_err(|message| {
-            let place = Place { file: FILE.to_owned(), hook: Some("configure()".to_owned()) };
-            Break::Error(ScriptError::Failed { place, message, stack: String::new() })
+    async fn configure_once(&mut self, ops: &dyn HostOps) -> Result<(String, Declarations), NoAnswer> {
+        self.prepare(State::Loaded, ScriptMode::Recording, ops).await.map_err(NoAnswer::Error)?;
+        let options = self.call_target(CallTarget::Hook("init".to_owned()), Vec::new(), ScriptMode::Recording, ops).await?;
+        let value = self.call_target(CallTarget::Configure, vec![Arg::Handle], ScriptMode::Recording, ops).await?;
+        let declared = Declarations::read(&value, &options).map_err(|message| {
+            let place = ScriptLocation { file: FILE.to_owned(), hook: Some("configure()".to_owned()) };
+            NoAnswer::Error(ScriptError::Failed { place, message, stack: String::new() })
         })?;
         Ok((options["name"].as_str().unwrap_or_default().to_owned(), declared))
     }
@@ -164,9 +164,9 @@ const OTHER_REGISTRATIONS: &str = "it registered different functions than last t
 
 /// Discards console output. Used when a script is evaluated again to restore its registered functions. The first evaluation has already
 /// printed the same output.
-struct Quiet<'a>(&'a dyn HostOps);
+struct SilentConsole<'a>(&'a dyn HostOps);
 
-impl HostOps for Quiet<'_> {
+impl HostOps for SilentConsole<'_> {
     fn call<'a>(&'a self, op: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         self.0.call(op, args)
     }

@@ -13,13 +13,13 @@ use disco_model::{
         settings::{BelowMin, SettingsChange, TrustedProxies},
     },
     machines::load::{NodeRange, NodeRangeChange},
-    network::{certificate::CertificateAuthority, dns::DnsProvider, table::Address},
-    projects::script::{Declaration, Registration, RegistrationKind},
+    network::{certificate::CertificateAuthority, dns::DnsProvider, table::Ipv4Address},
+    projects::script::{Declaration, HookRegistration, RegistrationKind},
 };
 
 /// Everything that one load of cluster.js declared.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Declared {
+pub struct Declarations {
     pub declaration: Declaration,
     /// See `ScriptReport::builds`.
     pub builds: BTreeMap<String, String>,
@@ -29,18 +29,18 @@ pub struct Declared {
     pub warnings: Vec<String>,
 }
 
-impl Declared {
+impl Declarations {
     /// `value` is the executor's answer to `configure`, `options` its answer to `init`.
     ///
     /// # Errors
     /// A declaration is invalid. The message names the mistake.
-    pub fn read(value: &Value, options: &Value) -> Result<Declared, String> {
+    pub fn read(value: &Value, options: &Value) -> Result<Declarations, String> {
         let mut declaration = Declaration { settings: settings(options)?, ..Declaration::default() };
         let mut builds = BTreeMap::new();
         for (name, service) in value["services"].as_object().into_iter().flatten() {
             declaration.services.insert(name.clone(), spec::parse(name, service)?);
             if let Some(build) = service.get("build") {
-                builds.insert(spec::build::Build::read(build)?.0, build.to_string());
+                builds.insert(spec::build::BuildSpec::read(build)?.0, build.to_string());
             }
         }
         spec::container::network::check_owners(&declaration.services)?;
@@ -64,13 +64,13 @@ impl Declared {
         }
         let kinds = registrations.iter().map(|one| registration(one).ok_or_else(|| "a registration is malformed".to_owned()));
         let warnings = value["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str).map(String::from).collect();
-        Ok(Declared { declaration, builds, registrations: kinds.collect::<Result<_, _>>()?, warnings })
+        Ok(Declarations { declaration, builds, registrations: kinds.collect::<Result<_, _>>()?, warnings })
     }
 
     /// The registrations that were not stopped, with their numbers.
-    pub fn to_be_called(&self) -> Vec<Registration> {
+    pub fn to_be_called(&self) -> Vec<HookRegistration> {
         let numbered = (0..).zip(&self.registrations);
-        numbered.filter_map(|(number, kind)| Some(Registration { number, kind: kind.clone()? })).collect()
+        numbered.filter_map(|(number, kind)| Some(HookRegistration { number, kind: kind.clone()? })).collect()
     }
 }
 
@@ -130,7 +130,7 @@ fn settings(options: &Value) -> Result<SettingsChange, String> {
         certificates: options.get("certificates").and_then(certificates),
         // Null turns notifications off.
         notify: options.get("notify").map(|url| url.as_str().unwrap_or_default().to_owned()),
-        network_range: options["network_range"].as_str().map(Address::parse_range).transpose().map_err(|error| error.to_string())?,
+        network_range: options["network_range"].as_str().map(Ipv4Address::parse_range).transpose().map_err(|error| error.to_string())?,
         trusted_proxies: match options.get("trusted_proxies") {
             None => None,
             Some(Value::Null) => Some(TrustedProxies(None)),

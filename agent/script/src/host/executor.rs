@@ -18,7 +18,7 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt, future};
 use serde_json::Value;
 
 use super::{
-    clock::{Clock, Look, Verdict},
+    clock::{Clock, ExecutorSample, Verdict},
     options::{HostOps, ScriptOptions},
 };
 use crate::{
@@ -58,17 +58,17 @@ pub(super) struct Executor {
 }
 
 /// Why the executor must be killed and reaped.
-pub(super) enum Ended {
+pub(super) enum KillCause {
     Gone,
     Bound(Verdict),
     Talk(io::Error),
 }
 
-impl From<io::Error> for Ended {
-    fn from(e: io::Error) -> Ended {
+impl From<io::Error> for KillCause {
+    fn from(e: io::Error) -> KillCause {
         match e.kind() {
-            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => Ended::Gone,
-            _ => Ended::Talk(e),
+            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => KillCause::Gone,
+            _ => KillCause::Talk(e),
         }
     }
 }
@@ -112,8 +112,8 @@ impl Executor {
     }
 
     /// The current time, and the CPU time used so far.
-    pub(super) fn look(&self) -> Look {
-        Look { now: Instant::now(), cpu: syscall::processor_time(self.pid()).unwrap_or_default() }
+    pub(super) fn look(&self) -> ExecutorSample {
+        ExecutorSample { now: Instant::now(), cpu: syscall::processor_time(self.pid()).unwrap_or_default() }
     }
 
     /// Sends the start frame and waits until the executor's limits are in force.
@@ -144,7 +144,7 @@ impl Executor {
     ///
     /// # Errors
     /// The executor cannot be used any more: it must be killed and reaped.
-    pub(super) async fn serve<'a>(&mut self, request: &ToChild, clock: &mut Clock, ops: &'a dyn HostOps) -> Result<ToHost, Ended> {
+    pub(super) async fn serve<'a>(&mut self, request: &ToChild, clock: &mut Clock, ops: &'a dyn HostOps) -> Result<ToHost, KillCause> {
         let mut operations: Vec<Operation<'a>> = Vec::new();
         self.send_in_time(request).await?;
         loop {
@@ -155,10 +155,10 @@ impl Executor {
             let look = self.look();
             match step {
                 // The script may have used less CPU time than the wall time that has passed, so check again with the new measurement.
-                Step::Late(verdict) if clock.is_over(look) => return Err(Ended::Bound(verdict)),
+                Step::Late(verdict) if clock.is_over(look) => return Err(KillCause::Bound(verdict)),
                 Step::Late(_) => {}
                 Step::Frame(Err(e)) => return Err(e.into()),
-                Step::Frame(Ok(None)) => return Err(Ended::Gone),
+                Step::Frame(Ok(None)) => return Err(KillCause::Gone),
                 Step::Frame(Ok(Some(frame))) => match frame {
                     ToHost::Busy => clock.handle_busy(look),
                     ToHost::Waiting => clock.handle_waiting(look),
@@ -170,7 +170,7 @@ impl Executor {
                         operations.push((id, Box::pin(async move { ops.call(&op, args).await })));
                     }
                     answer @ (ToHost::Loaded { .. } | ToHost::Done { .. } | ToHost::Failed { .. }) => return Ok(answer),
-                    ToHost::Ready => return Err(Ended::Talk(io::ErrorKind::InvalidData.into())),
+                    ToHost::Ready => return Err(KillCause::Talk(io::ErrorKind::InvalidData.into())),
                 },
                 Step::Answer(id, result) => {
                     self.answer(id, result).await?;
@@ -181,9 +181,9 @@ impl Executor {
         }
     }
 
-    async fn answer(&mut self, id: u64, result: Result<Value, String>) -> Result<(), Ended> {
+    async fn answer(&mut self, id: u64, result: Result<Value, String>) -> Result<(), KillCause> {
         match self.send_in_time(&ToChild::Answer { id, result }).await {
-            Err(Ended::Talk(e)) if e.kind() == io::ErrorKind::InvalidData => {
+            Err(KillCause::Talk(e)) if e.kind() == io::ErrorKind::InvalidData => {
                 self.send_in_time(&ToChild::Answer { id, result: Err(format!("the answer is too large: {e}")) }).await
             }
             other => other,
@@ -192,12 +192,12 @@ impl Executor {
 
     /// Sends a frame, and fails if the executor does not read it in time. The executor has a separate thread that reads frames even while
     /// the script is busy. So a timeout means that the process is stopped or dead.
-    async fn send_in_time(&mut self, frame: &ToChild) -> Result<(), Ended> {
+    async fn send_in_time(&mut self, frame: &ToChild) -> Result<(), KillCause> {
         let timeout = async {
             Timer::after(START_MAX).await;
-            Err(Ended::Bound(Verdict::Hung))
+            Err(KillCause::Bound(Verdict::Hung))
         };
-        let send = async { self.send(frame).await.map_err(Ended::from) };
+        let send = async { self.send(frame).await.map_err(KillCause::from) };
         send.or(timeout).await
     }
 

@@ -12,7 +12,7 @@ mod exports;
 mod options;
 mod provider;
 
-pub use declarations::Declared;
+pub use declarations::Declarations;
 pub use exports::Exports;
 pub use options::{HostOps, Limits, ScriptOptions};
 pub use provider::{ProviderModule, ProviderScript, ProviderScriptError};
@@ -22,12 +22,12 @@ use std::{io, os::unix::process::ExitStatusExt, process::ExitStatus, time::Durat
 use serde_json::Value;
 
 use self::{
-    clock::{Bounds, Clock, Verdict},
-    executor::{Ended, Executor, State},
+    clock::{Clock, TimeLimits, Verdict},
+    executor::{Executor, KillCause, State},
 };
 use super::{
-    error::{Place, ScriptError},
-    frame::{Arg, Mode, Target, ToChild, ToHost},
+    error::{ScriptError, ScriptLocation},
+    frame::{Arg, CallTarget, ScriptMode, ToChild, ToHost},
 };
 use disco_os::syscall;
 
@@ -37,13 +37,13 @@ pub struct ScriptHost {
     executor: Option<Executor>,
     file: Option<String>,
     /// The declarations of the last configure() of cluster.js.
-    declared: Option<Declared>,
+    declared: Option<Declarations>,
     /// The exports found by the last load.
     exports: Option<Exports>,
 }
 
 /// Why there is no answer.
-enum Break {
+enum NoAnswer {
     /// The executor reached its idle timeout and exited before it read the request.
     Idled,
     Error(ScriptError),
@@ -67,7 +67,7 @@ impl ScriptHost {
     pub async fn load(&mut self, file: &str, ops: &dyn HostOps) -> Result<Exports, ScriptError> {
         self.file = Some(file.to_owned());
         self.make_fresh();
-        self.load_again(Mode::Client, ops).await
+        self.load_again(ScriptMode::Client, ops).await
     }
 
     /// Calls the exported function `hook`. If the executor has ended since the last call, this function first evaluates the module again.
@@ -87,12 +87,12 @@ impl ScriptHost {
         let mut attempt = 0;
         loop {
             attempt += 1;
-            self.prepare(needed, Mode::Client, ops).await?;
-            let target = Target::Hook(hook.to_owned());
-            match self.call_target(target, args.clone(), Mode::Client, ops).await {
-                Err(Break::Idled) if attempt == 1 => self.stop(),
-                Err(Break::Idled) => return Err(self.gone_error(Some(format!("{hook}()")))),
-                Err(Break::Error(e)) => return Err(e),
+            self.prepare(needed, ScriptMode::Client, ops).await?;
+            let target = CallTarget::Hook(hook.to_owned());
+            match self.call_target(target, args.clone(), ScriptMode::Client, ops).await {
+                Err(NoAnswer::Idled) if attempt == 1 => self.stop(),
+                Err(NoAnswer::Idled) => return Err(self.gone_error(Some(format!("{hook}()")))),
+                Err(NoAnswer::Error(e)) => return Err(e),
                 Ok(value) => return Ok(value),
             }
         }
@@ -130,7 +130,7 @@ impl ScriptHost {
     }
 
     /// Makes sure that an executor is running and has loaded the module. Also calls init() if `needed` requires it.
-    async fn prepare(&mut self, needed: State, mode: Mode, ops: &dyn HostOps) -> Result<(), ScriptError> {
+    async fn prepare(&mut self, needed: State, mode: ScriptMode, ops: &dyn HostOps) -> Result<(), ScriptError> {
         if self.state() == Some(State::Working) {
             self.stop();
         }
@@ -138,17 +138,17 @@ impl ScriptHost {
             self.load_again(mode, ops).await?;
         }
         if needed >= State::Initialized && self.state() == Some(State::Loaded) {
-            match self.call_target(Target::Hook("init".to_owned()), Vec::new(), mode, ops).await {
+            match self.call_target(CallTarget::Hook("init".to_owned()), Vec::new(), mode, ops).await {
                 Ok(_) => {}
                 // The executor has just exited because it was idle. The next call notices this too, and retries once.
-                Err(Break::Idled) => {}
-                Err(Break::Error(e)) => return Err(e),
+                Err(NoAnswer::Idled) => {}
+                Err(NoAnswer::Error(e)) => return Err(e),
             }
         }
         Ok(())
     }
 
-    async fn load_again(&mut self, mode: Mode, ops: &dyn HostOps) -> Result<Exports, ScriptError> {
+    async fn load_again(&mut self, mode: ScriptMode, ops: &dyn HostOps) -> Result<Exports, ScriptError> {
         let file = self.file.clone().expect("load() or for_cluster() set it");
         let bounds = self.bounds(mode, Some(self.options.limits.init));
         let mut attempt = 0;
@@ -165,9 +165,9 @@ impl ScriptHost {
                     return Ok(exports);
                 }
                 Ok(_) => return Err(self.unexpected_answer(None)),
-                Err(Break::Idled) if attempt == 1 => self.stop(),
-                Err(Break::Idled) => return Err(self.gone_error(None)),
-                Err(Break::Error(e)) => {
+                Err(NoAnswer::Idled) if attempt == 1 => self.stop(),
+                Err(NoAnswer::Idled) => return Err(self.gone_error(None)),
+                Err(NoAnswer::Error(e)) => {
                     // A module that failed to evaluate cannot be evaluated again in the same context.
                     self.stop();
                     return Err(e);
@@ -176,18 +176,18 @@ impl ScriptHost {
         }
     }
 
-    async fn call_target(&mut self, target: Target, args: Vec<Arg>, mode: Mode, ops: &dyn HostOps) -> Result<Value, Break> {
+    async fn call_target(&mut self, target: CallTarget, args: Vec<Arg>, mode: ScriptMode, ops: &dyn HostOps) -> Result<Value, NoAnswer> {
         let label = match &target {
-            Target::Hook(name) => format!("{name}()"),
-            Target::Configure => "configure()".to_owned(),
-            Target::Registered(number) => self.label(*number),
-            Target::Expression { .. } => "eval".to_owned(),
+            CallTarget::Hook(name) => format!("{name}()"),
+            CallTarget::Configure => "configure()".to_owned(),
+            CallTarget::Registered(number) => self.label(*number),
+            CallTarget::Expression { .. } => "eval".to_owned(),
         };
         let before = self.state().unwrap_or(State::Fresh);
         let (whole, after) = match (&target, mode) {
-            (Target::Hook(name), _) if name == "init" => (Some(self.options.limits.init), State::Initialized),
-            (Target::Configure, _) => (Some(self.options.limits.configure), State::Configured),
-            (_, Mode::Client) => (None, before),
+            (CallTarget::Hook(name), _) if name == "init" => (Some(self.options.limits.init), State::Initialized),
+            (CallTarget::Configure, _) => (Some(self.options.limits.configure), State::Configured),
+            (_, ScriptMode::Client) => (None, before),
             _ => (Some(self.options.limits.hook), before),
         };
         let bounds = self.bounds(mode, whole);
@@ -196,33 +196,39 @@ impl ScriptHost {
                 self.set_state(after);
                 Ok(value)
             }
-            Ok(_) => Err(Break::Error(self.unexpected_answer(Some(label)))),
-            Err(Break::Error(e @ ScriptError::Failed { .. })) => {
+            Ok(_) => Err(NoAnswer::Error(self.unexpected_answer(Some(label)))),
+            Err(NoAnswer::Error(e @ ScriptError::Failed { .. })) => {
                 self.set_state(before);
-                Err(Break::Error(e))
+                Err(NoAnswer::Error(e))
             }
             Err(other) => Err(other),
         }
     }
 
     /// Sends a request, and serves the executor until it answers or must be stopped.
-    async fn exchange(&mut self, request: ToChild, bounds: Bounds, hook: Option<String>, ops: &dyn HostOps) -> Result<ToHost, Break> {
+    async fn exchange(
+        &mut self,
+        request: ToChild,
+        bounds: TimeLimits,
+        hook: Option<String>,
+        ops: &dyn HostOps,
+    ) -> Result<ToHost, NoAnswer> {
         let place = self.place(hook);
-        let Some(executor) = self.executor.as_mut() else { return Err(Break::Idled) };
+        let Some(executor) = self.executor.as_mut() else { return Err(NoAnswer::Idled) };
         executor.state = State::Working;
         let mut clock = Clock::new(bounds, executor.look());
         let ended = match executor.serve(&request, &mut clock, ops).await {
-            Ok(ToHost::Failed { message, stack }) => return Err(Break::Error(ScriptError::Failed { place, message, stack })),
+            Ok(ToHost::Failed { message, stack }) => return Err(NoAnswer::Error(ScriptError::Failed { place, message, stack })),
             Ok(answer) => return Ok(answer),
             Err(ended) => ended,
         };
         let (status, words) = self.executor.take().map(Executor::reap).unwrap_or_default();
         Err(match ended {
-            Ended::Bound(Verdict::Hung) => Break::Error(ScriptError::Hung { place, limit: bounds.busy }),
-            Ended::Bound(Verdict::Greedy) => Break::Error(ScriptError::Greedy { place, limit: bounds.total }),
-            Ended::Bound(Verdict::TooLong) => Break::Error(ScriptError::TooLong { place, limit: bounds.whole.unwrap_or_default() }),
-            Ended::Talk(source) => Break::Error(ScriptError::Talk { place, source }),
-            Ended::Gone => exit_reason(place, status, words, self.options.limits.memory_bytes),
+            KillCause::Bound(Verdict::Hung) => NoAnswer::Error(ScriptError::Hung { place, limit: bounds.busy }),
+            KillCause::Bound(Verdict::Greedy) => NoAnswer::Error(ScriptError::Greedy { place, limit: bounds.total }),
+            KillCause::Bound(Verdict::TooLong) => NoAnswer::Error(ScriptError::TooLong { place, limit: bounds.whole.unwrap_or_default() }),
+            KillCause::Talk(source) => NoAnswer::Error(ScriptError::Talk { place, source }),
+            KillCause::Gone => exit_reason(place, status, words, self.options.limits.memory_bytes),
         })
     }
 
@@ -247,8 +253,8 @@ impl ScriptHost {
         Ok(())
     }
 
-    fn bounds(&self, mode: Mode, whole: Option<Duration>) -> Bounds {
-        Bounds { busy: self.options.limits.busy, total: self.options.limits.total, whole, asking_counts: mode != Mode::Client }
+    fn bounds(&self, mode: ScriptMode, whole: Option<Duration>) -> TimeLimits {
+        TimeLimits { busy: self.options.limits.busy, total: self.options.limits.total, whole, asking_counts: mode != ScriptMode::Client }
     }
 
     fn set_state(&mut self, state: State) {
@@ -257,8 +263,8 @@ impl ScriptHost {
         }
     }
 
-    fn place(&self, hook: Option<String>) -> Place {
-        Place { file: self.file.clone().unwrap_or_default(), hook }
+    fn place(&self, hook: Option<String>) -> ScriptLocation {
+        ScriptLocation { file: self.file.clone().unwrap_or_default(), hook }
     }
 
     fn unexpected_answer(&mut self, hook: Option<String>) -> ScriptError {
@@ -281,12 +287,12 @@ impl Drop for ScriptHost {
 }
 
 /// Turns a dead executor's exit status and its output on stderr into an error.
-fn exit_reason(place: Place, status: ExitStatus, words: String, limit_bytes: u64) -> Break {
+fn exit_reason(place: ScriptLocation, status: ExitStatus, words: String, limit_bytes: u64) -> NoAnswer {
     // Rust prints one of these texts when memory runs out. "capacity overflow" comes from a collection that gets too large, and the other
     // two come from the allocator.
     let out_of_memory = ["memory allocation of", "capacity overflow", "out of memory"].iter().any(|sign| words.contains(sign));
-    Break::Error(match status.signal() {
-        None if status.success() => return Break::Idled,
+    NoAnswer::Error(match status.signal() {
+        None if status.success() => return NoAnswer::Idled,
         _ if out_of_memory => ScriptError::Memory { place, limit_bytes },
         _ if words.contains("overflowed its stack") => ScriptError::Stack { place },
         Some(signal @ (syscall::SIGKILL | syscall::SIGTERM | syscall::SIGINT | syscall::SIGHUP)) => ScriptError::Killed { place, signal },

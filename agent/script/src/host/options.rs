@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, pin::Pin, time::Duration};
 
 use serde_json::Value;
 
-use crate::frame::{Home, Modules};
+use crate::frame::{Modules, ProjectContext};
 use disco_model::base::limits::{
     EXTERNAL_COMMANDS_MAX, SCRIPT_BUSY_MS_MAX, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX, SCRIPT_IDLE_MS, SCRIPT_INIT_MS_MAX,
     SCRIPT_MEMORY_BYTES_MAX, SCRIPT_TIME_MS_MAX,
@@ -26,7 +26,7 @@ pub struct ScriptOptions {
     pub exe: PathBuf,
     pub modules: Modules,
     /// The cluster and project of a cluster.js; `None` for client.js.
-    pub home: Option<Home>,
+    pub home: Option<ProjectContext>,
     /// The script's `ENV`; `None`: the environment of this process.
     pub environment: Option<BTreeMap<String, String>>,
     pub limits: Limits,

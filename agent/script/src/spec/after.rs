@@ -1,7 +1,7 @@
 //! Reads the field `after` of a service's spec: the services that this service waits for before it starts.
 
 use super::fields::{Fields, cut, one_of, shown};
-use disco_model::services::{health::Milestone, service::ServiceSpec};
+use disco_model::services::{health::WaitCondition, service::ServiceSpec};
 use serde_json::Value;
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
@@ -9,11 +9,12 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     let Value::Object(entries) = value else {
         return Err(format!("`after` must be an object like {{ db: \"healthy\" }}, not {}", shown(value)));
     };
-    let words = Milestone::ALL.map(Milestone::as_str);
+    let words = WaitCondition::ALL.map(WaitCondition::as_str);
     let mut after = std::collections::BTreeMap::new();
     for (name, value) in entries {
         let word = one_of(&format!("after.{}", cut(name)), value, &words)?;
-        after.extend(Milestone::ALL.into_iter().find(|milestone| milestone.as_str() == word).map(|milestone| (name.clone(), milestone)));
+        after
+            .extend(WaitCondition::ALL.into_iter().find(|milestone| milestone.as_str() == word).map(|milestone| (name.clone(), milestone)));
     }
     spec.after = Some(after).filter(|after| !after.is_empty());
     Ok(())
@@ -29,7 +30,7 @@ mod tests {
     fn after_names_services_and_what_they_must_have_reached() {
         let read = |after: Value| parse("web", &json!({ "command": ["/bin/web"], "after": after })).map(|spec| spec.after);
         let after = read(json!({ "db": "healthy", "migrate": "done" })).expect("it is valid").expect("it is set");
-        assert_eq!(after.into_values().collect::<Vec<_>>(), [Milestone::Healthy, Milestone::Done]);
+        assert_eq!(after.into_values().collect::<Vec<_>>(), [WaitCondition::Healthy, WaitCondition::Done]);
         assert_eq!(read(json!({})), Ok(None));
         assert!(read(json!(["db"])).expect_err("a list").contains("`after` must be an object like { db: \"healthy\" }, not a list"));
         assert!(

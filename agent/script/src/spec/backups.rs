@@ -8,7 +8,7 @@ use super::{
 };
 use disco_model::{
     services::service::is_name,
-    volumes::backup_options::{Backup, Backups, BackupsError, Bucket, NIGHTLY},
+    volumes::backup_options::{BackupOptions, BackupsError, Bucket, NIGHTLY, VolumeBackupOptions},
 };
 
 /// The defaults of `region` and `key`.
@@ -22,7 +22,7 @@ const OWN: &str = "s3";
 ///
 /// # Errors
 /// A sentence that names the option and its allowed values.
-pub(crate) fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
+pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, String> {
     let mut backups =
         declared.get("backups").map(target).transpose().map_err(|why| format!("cluster.backups(): {why}"))?.unwrap_or_default();
     for (name, options) in declared["volumes"].as_object().into_iter().flatten() {
@@ -42,11 +42,11 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
     if declared["backups"]["to"] == OWN {
         backups.bucket = Some(Bucket::default());
     }
-    Ok((backups != Backups::default()).then(|| Box::new(backups)))
+    Ok((backups != BackupOptions::default()).then(|| Box::new(backups)))
 }
 
 /// Like [`read`], with the option `storage` of the cluster: it names the bucket of `to: "s3"`, and makes that the default.
-pub(crate) fn with_storage(declared: &Value, storage: &Value) -> Result<Option<Box<Backups>>, String> {
+pub(crate) fn with_storage(declared: &Value, storage: &Value) -> Result<Option<Box<BackupOptions>>, String> {
     let (mut backups, to) = (read(declared)?, &declared["backups"]["to"]);
     if storage.is_object() && (to.is_null() || to == OWN) {
         let path = storage["bucket"].as_str().unwrap_or_default().into();
@@ -55,8 +55,8 @@ pub(crate) fn with_storage(declared: &Value, storage: &Value) -> Result<Option<B
     Ok(backups)
 }
 
-fn volume(fields: &Fields) -> Result<Backup, String> {
-    Ok(Backup { restore_after_ms: fields.read("on_loss", on_loss)?.flatten(), ..backup(fields)? })
+fn volume(fields: &Fields) -> Result<VolumeBackupOptions, String> {
+    Ok(VolumeBackupOptions { restore_after_ms: fields.read("on_loss", on_loss)?.flatten(), ..backup(fields)? })
 }
 
 /// Reads the option `disk`. Returns the size in GiB.
@@ -75,13 +75,13 @@ fn on_loss(_: &str, value: &Value) -> Result<Option<u64>, String> {
     after_ms.map(Some).ok_or_else(|| "`on_loss` must be \"wait\" or like { restore: \"15m\" }".into())
 }
 
-fn backup(volume: &Fields) -> Result<Backup, String> {
+fn backup(volume: &Fields) -> Result<VolumeBackupOptions, String> {
     let fields = match volume.get("backup") {
         None | Some(Value::Bool(true)) => return Ok(NIGHTLY.clone()),
-        Some(Value::Bool(false)) => return Ok(Backup { every_ms: None, ..NIGHTLY.clone() }),
+        Some(Value::Bool(false)) => return Ok(VolumeBackupOptions { every_ms: None, ..NIGHTLY.clone() }),
         Some(backup) => Fields::of(backup, "backup.", &["every", "before", "pause", "skip"], &[])?,
     };
-    Ok(Backup {
+    Ok(VolumeBackupOptions {
         every_ms: fields.read("every", duration)?.or(NIGHTLY.every_ms),
         before: fields.read("before", texts)?.unwrap_or_default(),
         pause_ms: fields.read("pause", duration)?.unwrap_or(NIGHTLY.pause_ms),
@@ -90,12 +90,17 @@ fn backup(volume: &Fields) -> Result<Backup, String> {
     })
 }
 
-fn target(options: &Value) -> Result<Backups, String> {
+fn target(options: &Value) -> Result<BackupOptions, String> {
     let fields = Fields::of(options, "", &["to", "endpoint", "region", "key", "rate", "keep"], &[])?;
     let bucket = fields.read("to", text)?.filter(|to| to != "node" && to != OWN).map(|to| bucket(&to, &fields)).transpose()?;
     match ["endpoint", "region", "key"].into_iter().find(|field| bucket.is_none() && fields.get(field).is_some()) {
         Some(field) => Err(format!("`{field}` needs a bucket in `to`, like \"s3://bucket\"")),
-        None => Ok(Backups { bucket, rate: fields.read("rate", size)?, keep_ms: fields.read("keep", duration)?, ..Backups::default() }),
+        None => Ok(BackupOptions {
+            bucket,
+            rate: fields.read("rate", size)?,
+            keep_ms: fields.read("keep", duration)?,
+            ..BackupOptions::default()
+        }),
     }
 }
 

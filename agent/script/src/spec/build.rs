@@ -15,7 +15,7 @@ const BYTES_MAX: usize = 64 * 1024;
 
 /// How to build an image. Paths are relative to the folder of cluster.js.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Build {
+pub struct BuildSpec {
     /// A folder, or the address of a Git repository.
     pub context: String,
     /// Relative to `context`.
@@ -48,7 +48,7 @@ pub enum BuildValue {
     Secret(String),
 }
 
-impl Build {
+impl BuildSpec {
     /// Whether a context is an address, which the builder fetches, rather than a folder.
     pub fn is_address(context: &str) -> bool {
         context.contains("://") || context.starts_with("git@")
@@ -62,14 +62,14 @@ impl Build {
     ///
     /// # Errors
     /// The value is invalid. The message names the field.
-    pub fn read(value: &Value) -> Result<(String, Build), super::SpecError> {
-        Build::parse(value).map_err(super::SpecError)
+    pub fn read(value: &Value) -> Result<(String, BuildSpec), super::SpecError> {
+        BuildSpec::parse(value).map_err(super::SpecError)
     }
 
-    fn parse(value: &Value) -> Result<(String, Build), String> {
+    fn parse(value: &Value) -> Result<(String, BuildSpec), String> {
         let mut value = if value.is_string() { json!({ "context": value }) } else { value.clone() };
         let fields = Fields::of(&value, "build.", KNOWN, &[])?;
-        let build = Build {
+        let build = BuildSpec {
             context: fields.read("context", context)?.unwrap_or_else(|| ".".into()),
             dockerfile: fields.read("dockerfile", line)?,
             inline: fields.read("inline", text)?,
@@ -92,9 +92,9 @@ impl Build {
                 "`build.secrets`: secrets of the cluster do not reach your machine; leave out `build.on`, or use { env: \"NAME\" }".into(),
             );
         }
-        let inside = plain_path(&build.context).filter(|_| !Build::is_address(&build.context));
+        let inside = plain_path(&build.context).filter(|_| !BuildSpec::is_address(&build.context));
         if let Some(folder) =
-            inside.clone().filter(|_| build == Build { context: build.context.clone(), on_node: build.on_node, ..Build::default() })
+            inside.clone().filter(|_| build == BuildSpec { context: build.context.clone(), on_node: build.on_node, ..BuildSpec::default() })
         {
             return Ok((folder, build));
         }
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn builds_have_the_same_name_exactly_if_they_are_the_same() {
-        let name = |value: Value| Build::read(&value).unwrap().0;
+        let name = |value: Value| BuildSpec::read(&value).unwrap().0;
         assert_eq!(name(json!({ "context": "web/", "args": {} })), "./web", "the name that earlier releases gave it");
         assert_eq!(name(json!({ "context": "web/", "target": "a" })), name(json!({ "target": "a", "context": "./web" })));
         let names = [
@@ -200,7 +200,7 @@ mod tests {
             (json!({ "secrets": { "a": { "file": "a,src=.disco/admin.key" } } }), "invalid name"),
             (json!({ "inline": "#".repeat(BYTES_MAX) }), "put the Dockerfile into a file"),
         ] {
-            let error = Build::parse(&value).expect_err(expected);
+            let error = BuildSpec::parse(&value).expect_err(expected);
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -7,15 +7,15 @@ use super::{
 };
 use disco_model::{
     base::limits::NAME_BYTES_MAX,
-    network::public::{Public, PublicName},
+    network::public::{PublicName, PublicSpec},
     projects::{
         builds::BUILDER,
-        deploy::{APPLY_PREFIX, LOGIN_VARIABLE, SERVICE_PREFIX, Source, WEBHOOK_VARIABLE, service_of},
-        permissions::{Permission, Rights},
-        project::Project,
+        deploy::{APPLY_PREFIX, DeploySource, LOGIN_VARIABLE, SERVICE_PREFIX, WEBHOOK_VARIABLE, service_of},
+        permissions::{Permission, Permissions},
+        project::ProjectName,
     },
     services::{
-        container::Content,
+        container::TextOrSecret,
         service::{PortSpec, ServiceSpec, is_new_name},
     },
 };
@@ -34,7 +34,7 @@ pub(crate) fn read(project: &str, options: &Value) -> Result<(String, ServiceSpe
 
 fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), String> {
     let most = NAME_BYTES_MAX - SERVICE_PREFIX.len();
-    let project = Project::parse(project).filter(|_| is_new_name(project) && project.len() <= most);
+    let project = ProjectName::parse(project).filter(|_| is_new_name(project) && project.len() <= most);
     let project = project.ok_or_else(|| format!("name a project other than the first, with 1 to {most} letters, digits, `-` and `_`"))?;
     let (name, fields) = (service_of(&project), Fields::of(options, "", KNOWN, &[])?);
     // It calls the managers at their own addresses, which may be loopback addresses.
@@ -49,19 +49,19 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
     if let Some(webhook) = fields.read("webhook", secret)? {
         variables.push((WEBHOOK_VARIABLE.into(), webhook));
         spec.ports.push(PortSpec { port: 80, public: None, udp: false, at: None, scope: None });
-        spec.public = Some(Box::new(Public { names: vec![PublicName::webhook(&project)], ..Public::default() }));
+        spec.public = Some(Box::new(PublicSpec { names: vec![PublicName::webhook(&project)], ..PublicSpec::default() }));
     }
     for (variable, value) in variables {
         match value {
-            Content::Text(text) => spec.env.insert(variable, text),
-            Content::Secret(secret) => spec.env_secrets.get_or_insert_default().insert(variable, secret),
+            TextOrSecret::Text(text) => spec.env.insert(variable, text),
+            TextOrSecret::Secret(secret) => spec.env_secrets.get_or_insert_default().insert(variable, secret),
         };
     }
     spec.deploy = Some(Box::new(source(project, &fields)?));
     Ok((name, spec))
 }
 
-fn source(project: Project, fields: &Fields) -> Result<Source, String> {
+fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String> {
     let git = fields.read("git", text)?.ok_or("`git` is missing: give the URL of the repository")?;
     let has = |field| fields.get(field).is_some();
     match is_ssh(&git)? {
@@ -86,7 +86,7 @@ fn source(project: Project, fields: &Fields) -> Result<Source, String> {
     let compose = fields
         .read("compose", text)?
         .map(|path| plain_path(&path).filter(is_yaml).ok_or("`compose` must be a path like \"ops/compose.yaml\""));
-    Ok(Source {
+    Ok(DeploySource {
         project: project.name().into(),
         compose: compose.transpose()?.unwrap_or_default(),
         git,
@@ -95,7 +95,7 @@ fn source(project: Project, fields: &Fields) -> Result<Source, String> {
         host_keys: fields.read("host_key", host_keys)?.unwrap_or_default(),
         ca: ca.unwrap_or_default(),
         every_ms,
-        allow: Rights::parse(&allowed.join(",")).ok_or_else(|| format!("`allow` may list {}", permissions()))?.to_string(),
+        allow: Permissions::parse(&allowed.join(",")).ok_or_else(|| format!("`allow` may list {}", permissions()))?.to_string(),
     })
 }
 
@@ -134,7 +134,7 @@ fn host_keys(at: &str, value: &Value) -> Result<String, String> {
         .ok_or_else(|| format!("`{at}` must be like \"ssh-ed25519 AAAA…\", as `ssh-keyscan HOST` prints it"))
 }
 
-fn secret(at: &str, value: &Value) -> Result<Content, String> {
+fn secret(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     if value.is_object() { content(at, value) } else { Err(format!("`{at}` must be a secret, like secret(\"{at}\")")) }
 }
 

@@ -7,7 +7,7 @@ use super::fields::{Fields, cut, duration, integer, shown, text, texts};
 use disco_model::{
     base::limits::COMMAND_ARGUMENTS_MAX,
     services::{
-        health::{Check, Health, HttpCheck},
+        health::{HealthCheck, HealthSpec, HttpCheck},
         service::ServiceSpec,
     },
 };
@@ -21,7 +21,7 @@ const PATH_BYTES_MAX: usize = 1_024;
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     if fields.get("health") == Some(&Value::Bool(false)) {
-        spec.health = Some(Health { check: Some(Check::Off), ..Health::default() });
+        spec.health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() });
         return Ok(());
     }
     let known = ["command", "http", "tcp", "every", "timeout", "failures", "grace", "headers"];
@@ -33,14 +33,14 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     let check = match checks.first() {
         Some(&"command") => health.read("command", command)?,
         Some(&"http") => health.read("http", |at, value| http(at, value, spec))?,
-        Some(_) => health.read("tcp", |at, value| integer(at, value, 1, u16::MAX))?.map(Check::Tcp),
+        Some(_) => health.read("tcp", |at, value| integer(at, value, 1, u16::MAX))?.map(HealthCheck::Tcp),
         None => None,
     };
     let positive = |at: &str, value: &Value| match duration(at, value)? {
         ms if ms < EVERY_MS_MIN => Err(format!("`{at}` must be at least {EVERY_MS_MIN} ms, not {}", shown(value))),
         ms => Ok(ms),
     };
-    let read = Health {
+    let read = HealthSpec {
         check,
         every_ms: health.read("every", positive)?,
         timeout_ms: health.read("timeout", positive)?,
@@ -48,7 +48,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         grace_ms: health.read("grace", duration)?,
         headers: health.read("headers", headers)?,
     };
-    if read.headers.is_some() && !matches!(read.check, Some(Check::Http(_))) {
+    if read.headers.is_some() && !matches!(read.check, Some(HealthCheck::Http(_))) {
         return Err("`health.headers` needs `health.http`".into());
     }
     // An image may define its own health check. If the spec names no check, these values apply to the image's check.
@@ -59,16 +59,16 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         }
         spec.grace_ms = read.grace_ms.unwrap_or(spec.grace_ms);
     }
-    spec.health = (read.check.is_some() || (may_have_check && read != Health::default())).then_some(read);
+    spec.health = (read.check.is_some() || (may_have_check && read != HealthSpec::default())).then_some(read);
     Ok(())
 }
 
-fn command(at: &str, value: &Value) -> Result<Check, String> {
+fn command(at: &str, value: &Value) -> Result<HealthCheck, String> {
     let command = texts(at, value)?;
     if command.first().is_none_or(String::is_empty) || command.len() > COMMAND_ARGUMENTS_MAX {
         return Err(format!("`{at}` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"));
     }
-    Ok(Check::Command(command))
+    Ok(HealthCheck::Command(command))
 }
 
 /// They become lines of the request.
@@ -86,7 +86,7 @@ fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> 
 }
 
 /// Reads an HTTP check like `:8080/health` or `/health`. Without a port, the check uses the first TCP port of the service.
-fn http(at: &str, value: &Value, spec: &ServiceSpec) -> Result<Check, String> {
+fn http(at: &str, value: &Value, spec: &ServiceSpec) -> Result<HealthCheck, String> {
     let written = text(at, value)?;
     let wrong = || format!("`{at}` must be a path like \"/health\" or a port and a path like \":8080/health\", not {}", shown(value));
     let start = written.find('/').unwrap_or(written.len());
@@ -103,7 +103,7 @@ fn http(at: &str, value: &Value, spec: &ServiceSpec) -> Result<Check, String> {
     if path.len() > PATH_BYTES_MAX || path.bytes().any(|byte| !byte.is_ascii_graphic()) {
         return Err(format!("`{at}` must have at most {PATH_BYTES_MAX} printable ASCII characters without spaces, not {}", shown(value)));
     }
-    Ok(Check::Http(HttpCheck { port, path: if path.is_empty() { "/".into() } else { path.into() } }))
+    Ok(HealthCheck::Http(HttpCheck { port, path: if path.is_empty() { "/".into() } else { path.into() } }))
 }
 
 #[cfg(test)]
@@ -117,15 +117,15 @@ mod tests {
         let read = |health: Value| parse("web", &json!({ "command": ["/bin/web"], "ports": [80], "health": health }));
         let check = |health: Value| read(health).map(|spec| spec.health.and_then(|health| health.check));
         assert_eq!(read(json!({ "grace": 250 })).map(|spec| (spec.grace_ms, spec.health)), Ok((250, None)));
-        assert_eq!(check(json!({ "command": ["pg_isready"] })), Ok(Some(Check::Command(vec!["pg_isready".into()]))));
-        assert_eq!(check(json!({ "http": "/up?full=1" })), Ok(Some(Check::Http(HttpCheck { port: 80, path: "/up?full=1".into() }))));
-        assert_eq!(check(json!({ "http": ":8080" })), Ok(Some(Check::Http(HttpCheck { port: 8080, path: "/".into() }))));
-        assert_eq!(check(json!({ "tcp": 5432 })), Ok(Some(Check::Tcp(5432))));
-        assert_eq!(check(json!(false)), Ok(Some(Check::Off)));
+        assert_eq!(check(json!({ "command": ["pg_isready"] })), Ok(Some(HealthCheck::Command(vec!["pg_isready".into()]))));
+        assert_eq!(check(json!({ "http": "/up?full=1" })), Ok(Some(HealthCheck::Http(HttpCheck { port: 80, path: "/up?full=1".into() }))));
+        assert_eq!(check(json!({ "http": ":8080" })), Ok(Some(HealthCheck::Http(HttpCheck { port: 8080, path: "/".into() }))));
+        assert_eq!(check(json!({ "tcp": 5432 })), Ok(Some(HealthCheck::Tcp(5432))));
+        assert_eq!(check(json!(false)), Ok(Some(HealthCheck::Off)));
         let all = read(json!({ "tcp": 80, "every": "5s", "timeout": "2s", "failures": 5, "grace": "1m" })).expect("all fields are valid");
-        let check = Some(Check::Tcp(80));
+        let check = Some(HealthCheck::Tcp(80));
         let expected =
-            Health { check, every_ms: Some(5_000), timeout_ms: Some(2_000), failures: Some(5), grace_ms: Some(60_000), headers: None };
+            HealthSpec { check, every_ms: Some(5_000), timeout_ms: Some(2_000), failures: Some(5), grace_ms: Some(60_000), headers: None };
         assert_eq!((all.health, all.grace_ms), (Some(expected), 1_000));
         let mistakes = [
             (json!({ "tcp": 80, "http": "/" }), "`health` has both `http` and `tcp`"),
@@ -154,6 +154,6 @@ mod tests {
     #[test]
     fn single_values_change_the_check_of_an_image() {
         let spec = parse("db", &json!({ "image": "postgres:16", "health": { "every": "1s", "grace": "10m" } })).expect("it is valid");
-        assert_eq!(spec.health, Some(Health { every_ms: Some(1_000), grace_ms: Some(600_000), ..Health::default() }));
+        assert_eq!(spec.health, Some(HealthSpec { every_ms: Some(1_000), grace_ms: Some(600_000), ..HealthSpec::default() }));
     }
 }

@@ -13,8 +13,8 @@ use super::{
     secrets::{content, words},
 };
 use disco_model::services::{
-    container::Content,
-    log_drain::{FACILITIES, LogDrain, Receiver, TAG_BYTES_MAX, is_tag},
+    container::TextOrSecret,
+    log_drain::{FACILITIES, LogDrain, LogReceiver, TAG_BYTES_MAX, is_tag},
     service::ServiceSpec,
 };
 
@@ -24,7 +24,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         return Err("an `external` service has no output: remove `logs`".into());
     }
     let drain = LogDrain {
-        to: logs.read("to", content)?.ok_or_else(|| format!("`logs.to` is missing: {}", Receiver::FORMS))?,
+        to: logs.read("to", content)?.ok_or_else(|| format!("`logs.to` is missing: {}", LogReceiver::FORMS))?,
         headers: logs.read("headers", headers)?.unwrap_or_default(),
         tag: logs.read("tag", text)?,
         facility: logs.read("facility", |at, value| one_of(at, value, &FACILITIES))?.map(String::from),
@@ -40,12 +40,12 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     if drain.root.as_ref().is_some_and(|root| Certificate::from_pem(root.as_bytes()).is_err()) {
         return Err("`logs.root` must be the text of a certificate: \"-----BEGIN CERTIFICATE-----…\"".into());
     }
-    if let Content::Text(url) = &drain.to {
-        let unused: &[&str] = match Receiver::parse(url).ok_or_else(|| format!("`logs.to` must be {}", Receiver::FORMS))? {
-            Receiver::Web if url.starts_with("https:") => &["facility"],
-            Receiver::Web => &["facility", "root"],
-            Receiver::Tls(..) => &["headers"],
-            Receiver::Tcp(..) | Receiver::Udp(..) | Receiver::Unix(_) => &["headers", "root"],
+    if let TextOrSecret::Text(url) = &drain.to {
+        let unused: &[&str] = match LogReceiver::parse(url).ok_or_else(|| format!("`logs.to` must be {}", LogReceiver::FORMS))? {
+            LogReceiver::Web if url.starts_with("https:") => &["facility"],
+            LogReceiver::Web => &["facility", "root"],
+            LogReceiver::Tls(..) => &["headers"],
+            LogReceiver::Tcp(..) | LogReceiver::Udp(..) | LogReceiver::Unix(_) => &["headers", "root"],
         };
         if let Some(field) = unused.iter().find(|field| logs.get(field).is_some()) {
             return Err(format!("`logs.{field}` has no effect with {}://", url.split(':').next().unwrap_or_default()));
@@ -55,14 +55,14 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     Ok(())
 }
 
-fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, Vec<Content>>, String> {
+fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, Vec<TextOrSecret>>, String> {
     let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object, not {}", shown(value))) };
     let header = |(name, value): (&String, &Value)| {
         let at = format!("{at}.{}", cut(name));
         let name = HeaderName::try_from(name).map_err(|_| format!("`{at}`: no header can have this name"))?;
         let parts = if value.is_array() { words(&at, value)? } else { vec![content(&at, value)?] };
         let is_wrong = |text: &String| HeaderValue::try_from(text).is_err() || text.contains("[object Object]");
-        if parts.iter().any(|part| matches!(part, Content::Text(text) if is_wrong(text))) {
+        if parts.iter().any(|part| matches!(part, TextOrSecret::Text(text) if is_wrong(text))) {
             return Err(format!("`{at}` must be one line of text, a secret, or a list like [\"Bearer \", secret(\"token\")]"));
         }
         Ok((name.to_string(), parts))

@@ -133,7 +133,7 @@ fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::services::service::{PortSpec, Replicas, Restart, RestartPolicy, Update};
+    use disco_model::services::service::{PortSpec, Replicas, RestartPolicy, RestartSpec, UpdateSpec};
     use serde_json::json;
     use std::collections::BTreeMap;
 
@@ -169,8 +169,8 @@ mod tests {
             cpus_milli: Some(250),
             labels: BTreeMap::from([map("disk", "ssd")]),
             avoid: vec!["db".into()],
-            restart: Restart { policy: RestartPolicy::OnFailure, backoff_ms: 1_000, max: Some(5) },
-            update: Update {
+            restart: RestartSpec { policy: RestartPolicy::OnFailure, backoff_ms: 1_000, max: Some(5) },
+            update: UpdateSpec {
                 start_first: false,
                 parallel: 2,
                 rollback: true,
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(parse("web", &with(&json!({}))), Ok(ServiceSpec { command: vec!["/bin/web".into()], ..ServiceSpec::default() }));
         assert_eq!(parse("web", &with(&json!({ "place": { "spread": "zone" } }))).map(|spec| spec.spread_zones), Ok(Some(true)));
         let never = parse("web", &with(&json!({ "restart": "never" }))).expect("the short form");
-        assert_eq!(never.restart, Restart { policy: RestartPolicy::Never, ..ServiceSpec::default().restart });
+        assert_eq!(never.restart, RestartSpec { policy: RestartPolicy::Never, ..ServiceSpec::default().restart });
         assert_eq!(parse("web", &with(&json!({ "replicas": "every-node" }))).map(|spec| spec.replicas), Ok(Replicas::EveryNode));
     }
 

@@ -11,7 +11,7 @@ use super::{
 use disco_model::{
     base::limits::COMMAND_ARGUMENTS_MAX,
     services::{
-        container::Content,
+        container::TextOrSecret,
         service::{STOP_SIGNALS, ServiceSpec},
     },
 };
@@ -23,8 +23,8 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         Some(command) => {
             for (at, argument) in words("command", command)?.into_iter().enumerate() {
                 let text = match argument {
-                    Content::Text(text) => text,
-                    Content::Secret(secret) => {
+                    TextOrSecret::Text(text) => text,
+                    TextOrSecret::Secret(secret) => {
                         spec.command_secrets.get_or_insert_default().insert(at as u32, secret);
                         String::new()
                     }
@@ -46,8 +46,8 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     let mut secrets = BTreeMap::new();
     for (name, content) in fields.read("env", environment)?.unwrap_or_default() {
         match content {
-            Content::Text(text) => spec.env.insert(name, text),
-            Content::Secret(secret) => secrets.insert(name, secret),
+            TextOrSecret::Text(text) => spec.env.insert(name, text),
+            TextOrSecret::Secret(secret) => secrets.insert(name, secret),
         };
     }
     spec.env_secrets = (!secrets.is_empty()).then_some(secrets);
@@ -58,7 +58,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     Ok(())
 }
 
-pub(super) fn environment(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
+pub(super) fn environment(at: &str, value: &Value) -> Result<BTreeMap<String, TextOrSecret>, String> {
     let variables = contents(at, value)?;
     // environ(7): the name ends at the first `=`.
     match variables.keys().find(|name| name.is_empty() || name.contains(['=', '\0'])) {

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::fields::{Fields, shown};
-use disco_model::services::service::{Reserve, ServiceSpec};
+use disco_model::services::service::{Reservation, ServiceSpec};
 
 const CPUS_MAX: f64 = 1024.0;
 
@@ -11,7 +11,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     spec.memory = fields.read("memory", size)?;
     spec.cpus_milli = fields.read("cpus", cpus)?;
     if let Some(reserve) = fields.inner("reserve", &["memory", "cpus"], &[])? {
-        spec.reserve = Some(Reserve { memory: reserve.read("memory", size)?, cpus_milli: reserve.read("cpus", cpus)? });
+        spec.reserve = Some(Reservation { memory: reserve.read("memory", size)?, cpus_milli: reserve.read("cpus", cpus)? });
     }
     Ok(())
 }

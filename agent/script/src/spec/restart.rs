@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::fields::{Fields, duration, integer, one_of, texts};
-use disco_model::services::service::{Restart, RestartPolicy, ServiceSpec};
+use disco_model::services::service::{RestartPolicy, RestartSpec, ServiceSpec};
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     if let Some(word @ Value::String(_)) = fields.get("restart") {
@@ -12,7 +12,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     }
     let Some(restart) = fields.inner("restart", &["policy", "backoff", "max", "with"], &[])? else { return Ok(()) };
     spec.restart_with = restart.read("with", texts)?.filter(|names| !names.is_empty());
-    spec.restart = Restart {
+    spec.restart = RestartSpec {
         policy: restart.read("policy", policy)?.unwrap_or(spec.restart.policy),
         backoff_ms: restart.read("backoff", duration)?.unwrap_or(spec.restart.backoff_ms),
         max: restart.read("max", |at, value| integer(at, value, 0, 1_000_000))?,

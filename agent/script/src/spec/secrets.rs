@@ -5,31 +5,35 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::fields::{Fields, cut, shown, text};
-use disco_model::{projects::secret::is_secret_name, services::container::Content};
+use disco_model::{projects::secret::is_secret_name, services::container::TextOrSecret};
 
-pub(super) fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
+pub(super) fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, TextOrSecret>, String> {
     let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object of strings, not {}", shown(value))) };
     entries.iter().map(|(name, value)| Ok((name.clone(), content(&format!("{at}.{}", cut(name)), value)?))).collect()
 }
 
 /// Reads a list whose items are strings or secrets.
-pub(super) fn words(at: &str, value: &Value) -> Result<Vec<Content>, String> {
+pub(super) fn words(at: &str, value: &Value) -> Result<Vec<TextOrSecret>, String> {
     let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of strings, not {}", shown(value))) };
     items.iter().enumerate().map(|(i, item)| content(&format!("{at}[{i}]"), item)).collect()
 }
 
-pub(super) fn content(at: &str, value: &Value) -> Result<Content, String> {
+pub(super) fn content(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     if !value.is_object() {
-        return text(at, value).map(Content::Text);
+        return text(at, value).map(TextOrSecret::Text);
     }
     let name = Fields::of(value, &format!("{at}."), &["secret"], &[])?.read("secret", text)?.unwrap_or_default();
-    if is_secret_name(&name) { Ok(Content::Secret(name)) } else { Err(format!("`{at}`: no secret can have the name `{}`", cut(&name))) }
+    if is_secret_name(&name) {
+        Ok(TextOrSecret::Secret(name))
+    } else {
+        Err(format!("`{at}`: no secret can have the name `{}`", cut(&name)))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::spec::parse;
-    use disco_model::services::container::Content;
+    use disco_model::services::container::TextOrSecret;
     use serde_json::{Value, json};
 
     #[test]
@@ -58,8 +62,8 @@ mod tests {
         let files = json!({ "/run/secrets/db": { "secret": "db" }, "/etc/app.conf": "debug = true" });
         let spec = parse("web", &json!({ "image": "web:1", "files": files })).expect("the spec is valid");
         let expected = [
-            ("/etc/app.conf".to_owned(), Content::Text("debug = true".into())),
-            ("/run/secrets/db".to_owned(), Content::Secret("db".into())),
+            ("/etc/app.conf".to_owned(), TextOrSecret::Text("debug = true".into())),
+            ("/run/secrets/db".to_owned(), TextOrSecret::Secret("db".into())),
         ];
         assert_eq!(spec.container.expect("the service has an image").files, expected.into());
         let refused = |spec: Value| parse("web", &spec).expect_err("the spec is refused");

@@ -4,17 +4,17 @@ use super::fields::{Fields, boolean, duration, integer, one_of, texts};
 use disco_model::{
     base::limits::{COMMAND_ARGUMENTS_MAX, TASKS_MAX},
     services::{
-        health::Check,
-        service::{ServiceSpec, Update},
+        health::HealthCheck,
+        service::{ServiceSpec, UpdateSpec},
     },
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    spec.update.rollback = spec.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != Check::Off);
+    spec.update.rollback = spec.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != HealthCheck::Off);
     let Some(update) = fields.inner("update", &["order", "parallel", "rollback", "deadline", "before"], &[])? else { return Ok(()) };
     let order: Option<&str> = update.read("order", |at, value| one_of(at, value, &["start-first", "stop-first"]))?;
     let written_rollback = update.read("rollback", boolean)?;
-    spec.update = Update {
+    spec.update = UpdateSpec {
         written_rollback,
         shares_data: order.is_some_and(|order| order == "start-first").then_some(true),
         start_first: order.map_or(spec.update.start_first, |order| order == "start-first"),

@@ -7,17 +7,17 @@ use std::{
 
 /// Where a setting was given.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
+pub enum SettingOrigin {
     Flag(String),
     Variable(String),
     File { key: &'static str, path: PathBuf },
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SettingOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::Flag(name) | Origin::Variable(name) => write!(f, "`{name}`"),
-            Origin::File { key, path } => write!(f, "`{key}` in {}", path.display()),
+            SettingOrigin::Flag(name) | SettingOrigin::Variable(name) => write!(f, "`{name}`"),
+            SettingOrigin::File { key, path } => write!(f, "`{key}` in {}", path.display()),
         }
     }
 }
@@ -29,13 +29,13 @@ pub enum ConfigError {
     #[error("unknown key `{key}` in {}", path.display())]
     UnknownKey { key: String, path: PathBuf, nearest: Option<String> },
     #[error("{origin} cannot be `{value}`")]
-    Value { origin: Origin, value: String, allowed: &'static str },
+    Value { origin: SettingOrigin, value: String, allowed: &'static str },
     #[error("{origin} is not UTF-8 text")]
-    NotText { origin: Origin },
+    NotText { origin: SettingOrigin },
     #[error("{one} and {other} do not go together: {why}")]
-    Conflict { one: Origin, other: Origin, why: &'static str },
+    Conflict { one: SettingOrigin, other: SettingOrigin, why: &'static str },
     #[error("{origin} needs `{other}`")]
-    Needs { origin: Origin, other: &'static str },
+    Needs { origin: SettingOrigin, other: &'static str },
     #[error("heartbeat {heartbeat_ms}ms and election timeouts {min_ms}ms to {max_ms}ms are incompatible")]
     Timings { heartbeat_ms: u64, min_ms: u64, max_ms: u64 },
     #[error("no data dir is given")]

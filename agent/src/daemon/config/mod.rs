@@ -13,17 +13,17 @@ pub use error::ConfigError;
 pub use keys::help;
 pub(crate) use keys::manual;
 
-use super::process::telemetry::Filter;
+use super::process::telemetry::LogFilter;
 use disco_model::{
     base::{ids::ClusterId, limits, spelling::nearest},
     cluster::{
         node::{OnStop, PORT},
-        share::Share,
+        share::ResourceShare,
     },
     machines::node_image,
 };
 use disco_os::syscall;
-use error::Origin;
+use error::SettingOrigin;
 use keys::{KEYS, Key};
 use std::{
     collections::BTreeMap,
@@ -33,7 +33,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
 };
-use values::Raw;
+use values::RawValue;
 
 /// The largest value of `external_commands_max`, and its default.
 const COMMANDS_MAX: u32 = limits::EXTERNAL_COMMANDS_MAX as u32;
@@ -91,12 +91,12 @@ pub struct Config {
     pub docker: Option<PathBuf>,
     /// The absolute path of the block device for all volumes of this node.
     pub volumes_device: Option<PathBuf>,
-    pub share: Share,
+    pub share: ResourceShare,
     /// The URLs of registries to ask before Docker Hub.
     pub registry_mirrors: Vec<String>,
     /// The maximum number of external programs that scripts may run at the same time.
     pub external_commands_max: u32,
-    pub log: Filter,
+    pub log: LogFilter,
     /// The provider's id of this machine.
     pub instance: Option<String>,
     pub provider: Option<ProviderConfig>,
@@ -152,9 +152,9 @@ impl Config {
         }
         for key in KEYS {
             if let Some(value) = variable(&key.variable()).filter(|v| !v.is_empty()) {
-                let origin = Origin::Variable(key.variable());
+                let origin = SettingOrigin::Variable(key.variable());
                 let value = value.into_string().map_err(|_| ConfigError::NotText { origin: origin.clone() })?;
-                settings.entry(key.name).or_insert(Setting { origin, value: Raw::Text(value) });
+                settings.entry(key.name).or_insert(Setting { origin, value: RawValue::Text(value) });
             }
         }
         line.file = line.file.or_else(|| variable("DISCO_CONFIG").filter(|v| !v.is_empty()).map(PathBuf::from));
@@ -202,7 +202,7 @@ impl Config {
         let mut text = String::new();
         let read = fs::File::open(path).and_then(|f| f.take(1024).read_to_string(&mut text));
         read.map_err(|source| ConfigError::File { path: path.clone(), source })?;
-        let token = Raw::Text(text.trim().to_owned()).token();
+        let token = RawValue::Text(text.trim().to_owned()).token();
         token.map(|token| Some(Secret(token))).ok_or_else(|| ConfigError::TokenFile { path: path.clone() })
     }
 }
@@ -237,8 +237,8 @@ fn unserved(listen: SocketAddr, advertised: &str) -> Option<&'static str> {
 
 /// The value of a setting as the user gave it, and where it was given.
 struct Setting {
-    origin: Origin,
-    value: Raw,
+    origin: SettingOrigin,
+    value: RawValue,
 }
 
 /// Flags of the command line that are not configuration keys.
@@ -296,11 +296,11 @@ fn flags(
             let known = KEYS.iter().map(Key::flag).chain(["check", "config", "detach", "help", "man", "version"].map(String::from));
             return Err(ConfigError::UnknownFlag { flag: format!("--{name}"), nearest: nearest(&name, known).map(|n| format!("--{n}")) });
         };
-        let origin = Origin::Flag(format!("--{name}"));
+        let origin = SettingOrigin::Flag(format!("--{name}"));
         let value =
             if key.is_switch() { parser.optional_value().unwrap_or_else(|| "true".into()) } else { parser.value().map_err(invalid)? };
         let value = value.into_string().map_err(|_| ConfigError::NotText { origin: origin.clone() })?;
-        if settings.insert(key.name, Setting { origin: origin.clone(), value: Raw::Text(value) }).is_some() {
+        if settings.insert(key.name, Setting { origin: origin.clone(), value: RawValue::Text(value) }).is_some() {
             return Err(ConfigError::Arguments { why: format!("{origin} is given twice") });
         }
     }
@@ -334,8 +334,8 @@ fn from_file(path: &Path, settings: &mut BTreeMap<&'static str, Setting>) -> Res
             let nearest = nearest(&name, KEYS.iter().map(|key| key.name.to_owned()));
             return Err(ConfigError::UnknownKey { key: name, path: path.into(), nearest });
         };
-        let origin = Origin::File { key: key.name, path: path.into() };
-        settings.entry(key.name).or_insert(Setting { origin, value: Raw::Toml(value) });
+        let origin = SettingOrigin::File { key: key.name, path: path.into() };
+        settings.entry(key.name).or_insert(Setting { origin, value: RawValue::Toml(value) });
     }
     Ok(())
 }
@@ -347,7 +347,7 @@ struct Sources {
 
 impl Sources {
     /// Parses a key's value. If `parse` returns `None`, the value is not allowed.
-    fn take<T>(&self, name: &'static str, parse: impl Fn(&Raw) -> Option<T>) -> Result<Option<T>, ConfigError> {
+    fn take<T>(&self, name: &'static str, parse: impl Fn(&RawValue) -> Option<T>) -> Result<Option<T>, ConfigError> {
         let Some(setting) = self.settings.get(name) else { return Ok(None) };
         let key = keys::key_named(name);
         parse(&setting.value).map(Some).ok_or_else(|| ConfigError::Value {
@@ -360,9 +360,9 @@ impl Sources {
     /// Parses a path and makes it absolute. A relative path from the configuration file is relative to the file's folder. A relative path
     /// from a flag or a variable is relative to the working directory.
     fn take_path(&self, name: &'static str) -> Result<Option<PathBuf>, ConfigError> {
-        let path = self.take(name, Raw::path)?;
+        let path = self.take(name, RawValue::path)?;
         Ok(path.map(|path| match &self.settings[name].origin {
-            Origin::File { path: file, .. } => absolute(&file.parent().unwrap_or(Path::new("/")).join(path)),
+            SettingOrigin::File { path: file, .. } => absolute(&file.parent().unwrap_or(Path::new("/")).join(path)),
             _ => absolute(&path),
         }))
     }
@@ -375,7 +375,7 @@ impl Sources {
     }
 
     fn checked(&self) -> Result<Config, ConfigError> {
-        let originate = self.take("originate", Raw::switch)?.unwrap_or(false);
+        let originate = self.take("originate", RawValue::switch)?.unwrap_or(false);
         self.conflict("token", "token_file", "a node has one token")?;
         self.conflict("image", "token", "an image holds a token")?;
         self.conflict("image", "token_file", "an image holds a token")?;
@@ -387,9 +387,9 @@ impl Sources {
                 return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
             }
         }
-        let advertise = self.take("advertise", Raw::advertised)?;
+        let advertise = self.take("advertise", RawValue::advertised)?;
         let by_default = || listens_by_default(advertise.as_deref(), &syscall::interface_addresses().unwrap_or_default());
-        let listen = self.take("listen", Raw::socket)?.unwrap_or_else(by_default);
+        let listen = self.take("listen", RawValue::socket)?.unwrap_or_else(by_default);
         if let Some(why) = advertise.as_deref().and_then(|advertised| unserved(listen, advertised)) {
             self.conflict("advertise", "listen", why)?;
         }
@@ -398,38 +398,38 @@ impl Sources {
             file: None,
             detach: false,
             await_record: false,
-            name: self.take("name", Raw::name)?,
+            name: self.take("name", RawValue::name)?,
             listen,
             advertise,
-            bind_interface: self.take("bind_interface", Raw::interface)?,
-            seeds: self.take("seeds", Raw::seeds)?.unwrap_or_default(),
-            token: self.take("token", Raw::token)?.map(Secret),
+            bind_interface: self.take("bind_interface", RawValue::interface)?,
+            seeds: self.take("seeds", RawValue::seeds)?.unwrap_or_default(),
+            token: self.take("token", RawValue::token)?.map(Secret),
             token_file: self.take_path("token_file")?,
             originate,
             originate_after_ms: self.take("originate_after", |raw| raw.duration_ms(1_000, 3_600_000))?.unwrap_or(10_000),
             image: self.take_path("image")?,
-            registry_mirrors: self.take("registry_mirrors", Raw::mirrors)?.unwrap_or_default(),
-            labels: self.take("labels", Raw::labels)?.unwrap_or_default(),
-            cluster_name: self.take("cluster_name", Raw::name)?,
-            cluster_id: self.take("cluster_id", Raw::cluster)?,
+            registry_mirrors: self.take("registry_mirrors", RawValue::mirrors)?.unwrap_or_default(),
+            labels: self.take("labels", RawValue::labels)?.unwrap_or_default(),
+            cluster_name: self.take("cluster_name", RawValue::name)?,
+            cluster_id: self.take("cluster_id", RawValue::cluster)?,
             heartbeat_interval_ms: self.take("heartbeat_interval", |raw| raw.duration_ms(50, 5_000))?.unwrap_or(200),
             election_timeout_min_ms: self.take("election_timeout_min", |raw| raw.duration_ms(200, 60_000))?.unwrap_or(1000),
             election_timeout_max_ms: self.take("election_timeout_max", |raw| raw.duration_ms(200, 60_000))?.unwrap_or(2000),
             lost_after_ms: self.take("lost_after", |raw| raw.duration_ms(1_000, 600_000))?.unwrap_or(limits::LOST_AFTER_MS),
             alone_after_ms: self.take("alone_after", |raw| raw.duration_ms(1_000, 3_600_000))?.unwrap_or(limits::ALONE_AFTER_MS),
-            on_stop: self.take("on_stop", Raw::on_stop)?.unwrap_or_default(),
+            on_stop: self.take("on_stop", RawValue::on_stop)?.unwrap_or_default(),
             runner: self.take_path("runner")?,
             // DOCKER_HOST has a URL, which would pass for a relative path.
             docker: self.take("docker", |raw| raw.text().filter(|path| !path.contains("://")).map(drop))?.and(self.take_path("docker")?),
             volumes_device: self.take_path("volumes_device")?,
-            share: Share {
-                memory: self.take("memory", Raw::size)?,
-                cpus_milli: self.take("cpus", Raw::cpus_milli)?,
-                disk: self.take("disk", Raw::size)?,
+            share: ResourceShare {
+                memory: self.take("memory", RawValue::size)?,
+                cpus_milli: self.take("cpus", RawValue::cpus_milli)?,
+                disk: self.take("disk", RawValue::size)?,
             },
             external_commands_max: self.take("external_commands_max", |raw| raw.count(1, COMMANDS_MAX))?.unwrap_or(COMMANDS_MAX),
-            log: self.take("log", |raw| Filter::parse(raw.text()?))?.unwrap_or_default(),
-            instance: self.take("instance", Raw::name)?,
+            log: self.take("log", |raw| LogFilter::parse(raw.text()?))?.unwrap_or_default(),
+            instance: self.take("instance", RawValue::name)?,
             provider: self.provider()?,
         };
         if config.image.as_ref().is_some_and(|image| image.join(node_image::VOLUNTEER_TOKEN).exists()) {
@@ -453,7 +453,7 @@ impl Sources {
     fn provider(&self) -> Result<Option<ProviderConfig>, ConfigError> {
         let kind = self.take("provider.kind", |raw| ["local", "aws", "script"].into_iter().find(|kind| raw.text() == Some(kind)))?;
         let (root, binary) = (self.take_path("provider.root")?, self.take_path("provider.binary")?);
-        let (region, endpoint) = (self.take("provider.region", Raw::region)?, self.take("provider.endpoint", Raw::endpoint)?);
+        let (region, endpoint) = (self.take("provider.region", RawValue::region)?, self.take("provider.endpoint", RawValue::endpoint)?);
         let Some(kind) = kind else {
             let keys = ["provider.root", "provider.binary", "provider.region", "provider.endpoint"];
             let stray = keys.iter().find_map(|name| self.settings.get(name));

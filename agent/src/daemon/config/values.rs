@@ -8,7 +8,7 @@ use disco_model::{
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Raw {
+pub(crate) enum RawValue {
     Text(String),
     Toml(toml::Value),
 }
@@ -17,12 +17,12 @@ const URL_BYTES_MAX: usize = 512;
 /// Error messages truncate values that are longer than this.
 const SHOWN_CHARS_MAX: usize = 80;
 
-impl Raw {
+impl RawValue {
     /// The value as error messages show it.
     pub(super) fn shown(&self) -> String {
         let text = match self {
-            Raw::Text(text) | Raw::Toml(toml::Value::String(text)) => text.clone(),
-            Raw::Toml(value) => value.to_string(),
+            RawValue::Text(text) | RawValue::Toml(toml::Value::String(text)) => text.clone(),
+            RawValue::Toml(value) => value.to_string(),
         };
         let mut shown: String = text.chars().take(SHOWN_CHARS_MAX).flat_map(char::escape_debug).collect();
         if text.chars().count() > SHOWN_CHARS_MAX {
@@ -33,16 +33,16 @@ impl Raw {
 
     pub(super) fn text(&self) -> Option<&str> {
         match self {
-            Raw::Text(text) | Raw::Toml(toml::Value::String(text)) => Some(text),
-            Raw::Toml(_) => None,
+            RawValue::Text(text) | RawValue::Toml(toml::Value::String(text)) => Some(text),
+            RawValue::Toml(_) => None,
         }
     }
 
     pub(crate) fn switch(&self) -> Option<bool> {
         match self {
-            Raw::Toml(toml::Value::Boolean(on)) => Some(*on),
-            Raw::Text(text) => text.parse().ok(),
-            Raw::Toml(_) => None,
+            RawValue::Toml(toml::Value::Boolean(on)) => Some(*on),
+            RawValue::Text(text) => text.parse().ok(),
+            RawValue::Toml(_) => None,
         }
     }
 
@@ -57,9 +57,9 @@ impl Raw {
 
     fn number(&self) -> Option<u64> {
         match self {
-            Raw::Toml(toml::Value::Integer(number)) => u64::try_from(*number).ok(),
-            Raw::Text(text) => text.parse().ok(),
-            Raw::Toml(_) => None,
+            RawValue::Toml(toml::Value::Integer(number)) => u64::try_from(*number).ok(),
+            RawValue::Text(text) => text.parse().ok(),
+            RawValue::Toml(_) => None,
         }
     }
 
@@ -80,8 +80,8 @@ impl Raw {
 
     pub(super) fn cpus_milli(&self) -> Option<u32> {
         let cpus = match self {
-            Raw::Toml(toml::Value::Float(cpus)) => *cpus,
-            Raw::Toml(toml::Value::Integer(cpus)) => *cpus as f64,
+            RawValue::Toml(toml::Value::Float(cpus)) => *cpus,
+            RawValue::Toml(toml::Value::Integer(cpus)) => *cpus as f64,
             _ => self.text()?.parse().ok()?,
         };
         (0.01..1e6).contains(&cpus).then(|| (cpus * 1000.0).round() as u32)
@@ -127,10 +127,10 @@ impl Raw {
 
     fn list(&self) -> Option<Vec<&str>> {
         match self {
-            Raw::Text(text) if text.is_empty() => Some(Vec::new()),
-            Raw::Text(text) => Some(text.split(',').map(str::trim).collect()),
-            Raw::Toml(toml::Value::Array(values)) => values.iter().map(toml::Value::as_str).collect(),
-            Raw::Toml(_) => None,
+            RawValue::Text(text) if text.is_empty() => Some(Vec::new()),
+            RawValue::Text(text) => Some(text.split(',').map(str::trim).collect()),
+            RawValue::Toml(toml::Value::Array(values)) => values.iter().map(toml::Value::as_str).collect(),
+            RawValue::Toml(_) => None,
         }
     }
 
@@ -146,9 +146,11 @@ impl Raw {
 
     pub(super) fn labels(&self) -> Option<BTreeMap<String, String>> {
         let pairs: Vec<(&str, &str)> = match self {
-            Raw::Toml(toml::Value::Table(table)) => table.iter().map(|(k, v)| Some((k.as_str(), v.as_str()?))).collect::<Option<_>>()?,
-            Raw::Text(_) => self.list()?.into_iter().map(|pair| pair.split_once('=')).collect::<Option<_>>()?,
-            Raw::Toml(_) => return None,
+            RawValue::Toml(toml::Value::Table(table)) => {
+                table.iter().map(|(k, v)| Some((k.as_str(), v.as_str()?))).collect::<Option<_>>()?
+            }
+            RawValue::Text(_) => self.list()?.into_iter().map(|pair| pair.split_once('=')).collect::<Option<_>>()?,
+            RawValue::Toml(_) => return None,
         };
         let well = pairs.len() <= limits::LABELS_MAX && pairs.iter().all(|(k, v)| is_name(k) && is_name(v));
         let labels: BTreeMap<String, String> = pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();

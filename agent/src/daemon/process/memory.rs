@@ -1,6 +1,6 @@
 //! Returns memory to the kernel after the node has finished some work.
 
-use crate::drivers::api::activity::{Activity, Work};
+use crate::drivers::api::activity::{Activity, ActivityKind};
 use disco_os::syscall;
 use futures_lite::future::or;
 use std::time::Duration;
@@ -14,11 +14,11 @@ const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 /// reasons. First, the allocator keeps the memory that the burst needed. Second, code that ran only once, for example during startup or the
 /// join, stays mapped.
 pub(crate) async fn give_back(activity: Activity) {
-    let mut work = Work::Asked;
+    let mut work = ActivityKind::Asked;
     loop {
         let looks = match work {
-            Work::Asked => TRIM_AFTER.as_secs() / syscall::CODE_KEPT.as_secs(),
-            Work::Routine => 1,
+            ActivityKind::Asked => TRIM_AFTER.as_secs() / syscall::CODE_KEPT.as_secs(),
+            ActivityKind::Routine => 1,
         };
         for _ in 0..looks {
             async_io::Timer::after(syscall::CODE_KEPT).await;
@@ -32,7 +32,7 @@ pub(crate) async fn give_back(activity: Activity) {
         }
         work = or(activity.wait(), async {
             async_io::Timer::after(TRIM_AT_LEAST_EVERY).await;
-            Work::Routine
+            ActivityKind::Routine
         })
         .await;
     }

@@ -1,12 +1,12 @@
 //! Reports the node's status to the service manager that started this process (sd_notify(3)).
 
-use disco_core::logic::watchdog::Pulse;
+use disco_core::logic::watchdog::WatchdogTimer;
 use std::{env, ffi::OsString, io, os::unix::net::UnixDatagram, process};
 
 pub(in crate::daemon) struct ServiceManager {
     socket: OsString,
     /// `None`: the service manager has no watchdog for this process.
-    pulse: Option<Pulse>,
+    pulse: Option<WatchdogTimer>,
 }
 
 impl ServiceManager {
@@ -18,7 +18,7 @@ impl ServiceManager {
         // (sd_watchdog_enabled(3)).
         let is_meant = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(process::id()));
         let limit_us = number("WATCHDOG_USEC").filter(|us| is_meant && *us > 0);
-        Some(ServiceManager { socket, pulse: limit_us.map(|us| Pulse::new(us / 1000, now_ms)) })
+        Some(ServiceManager { socket, pulse: limit_us.map(|us| WatchdogTimer::new(us / 1000, now_ms)) })
     }
 
     /// Reports that the node is listening. Also resets the watchdog's timer, because during an upgrade the previous program may have used

@@ -6,7 +6,7 @@
 
 use crate::drivers::compat::log_targets;
 use disco_model::base::limits;
-use disco_os::{syscall, syscall::Ready, wall_clock::wall_ms};
+use disco_os::{syscall, syscall::PollInterest, wall_clock::wall_ms};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use std::{
     fmt::Write as _,
@@ -20,7 +20,7 @@ use time::UtcDateTime;
 
 /// Selects the lines to log. Examples: `info`, `debug`, `warn,disco_core::logic=debug`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Filter {
+pub struct LogFilter {
     default: LevelFilter,
     /// The level of each log target, sorted so that the longest target comes first.
     targets: Vec<(String, LevelFilter)>,
@@ -29,10 +29,10 @@ pub struct Filter {
 /// The syntax of a filter, for error messages and help.
 pub(crate) const FILTER_ALLOWED: &str = "off, error, warn, info, debug or trace, then any number of `,target=level`";
 
-impl Filter {
+impl LogFilter {
     /// `None` if the text does not have the syntax of `FILTER_ALLOWED`.
-    pub fn parse(text: &str) -> Option<Filter> {
-        let mut filter = Filter { default: LevelFilter::Info, targets: Vec::new() };
+    pub fn parse(text: &str) -> Option<LogFilter> {
+        let mut filter = LogFilter { default: LevelFilter::Info, targets: Vec::new() };
         for part in text.split(',').map(str::trim) {
             match part.split_once('=') {
                 None => filter.default = part.parse().ok()?,
@@ -45,8 +45,8 @@ impl Filter {
     }
 
     /// Returns the filter in `DISCO_LOG`, or the default filter if the variable is missing or invalid.
-    pub(crate) fn from_environment() -> Filter {
-        std::env::var("DISCO_LOG").ok().and_then(|text| Filter::parse(&text)).unwrap_or_default()
+    pub(crate) fn from_environment() -> LogFilter {
+        std::env::var("DISCO_LOG").ok().and_then(|text| LogFilter::parse(&text)).unwrap_or_default()
     }
 
     fn level_of(&self, target: &str) -> LevelFilter {
@@ -65,14 +65,14 @@ impl Filter {
     }
 }
 
-impl Default for Filter {
-    fn default() -> Filter {
-        Filter { default: LevelFilter::Info, targets: Vec::new() }
+impl Default for LogFilter {
+    fn default() -> LogFilter {
+        LogFilter { default: LevelFilter::Info, targets: Vec::new() }
     }
 }
 
 /// Sends the process's log to stderr from here on. A second call changes nothing.
-pub fn start(filter: Filter) {
+pub fn start(filter: LogFilter) {
     let max_level = filter.max_level();
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
     let flows = Flows {
@@ -88,7 +88,7 @@ pub fn start(filter: Filter) {
 }
 
 /// Replaces the filter. Does nothing before `start`.
-pub(crate) fn set_filter(filter: Filter) {
+pub(crate) fn set_filter(filter: LogFilter) {
     let Some(logger) = LOGGER.get() else { return };
     log::set_max_level(filter.max_level());
     *logger.filter.write().unwrap_or_else(PoisonError::into_inner) = filter;
@@ -100,7 +100,7 @@ pub(crate) const SCRIPT: &str = "script";
 static LOGGER: OnceLock<Logger> = OnceLock::new();
 
 struct Logger {
-    filter: RwLock<Filter>,
+    filter: RwLock<LogFilter>,
     colour: bool,
     into_file: bool,
     flows: Mutex<Flows>,
@@ -154,7 +154,7 @@ fn write_without_waiting(bytes: &[u8], into_file: bool) -> bool {
     // interleaved.
     let piece_bytes = if into_file { bytes.len().max(1) } else { PIPE_BYTES };
     for (number, piece) in bytes.chunks(piece_bytes).enumerate() {
-        let takes_more = syscall::poll([Some((stderr.as_fd(), Ready::Write))], Duration::ZERO).is_ok_and(|[ready]| ready);
+        let takes_more = syscall::poll([Some((stderr.as_fd(), PollInterest::Write))], Duration::ZERO).is_ok_and(|[ready]| ready);
         if !takes_more {
             return number > 0;
         }
@@ -268,26 +268,26 @@ mod tests {
 
     #[test]
     fn a_filter_may_name_a_module_as_f15b0fb3_did() {
-        let filter = Filter::parse("warn,agent=info,agent::drivers::links=debug,disco_net::ingress=off").expect("the filter is valid");
+        let filter = LogFilter::parse("warn,agent=info,agent::drivers::links=debug,disco_net::ingress=off").expect("the filter is valid");
         let levels = ["disco_runner::tasks::start", "disco_net::links::proxy::exit", "disco_net::ingress"]
             .map(|target| filter.level_of(target).as_str());
         assert_eq!(levels, ["INFO", "DEBUG", "OFF"]);
-        let filter = Filter::parse("warn,agent::daemon::pump=debug,agent::drivers::runner::check=off").expect("the filter is valid");
+        let filter = LogFilter::parse("warn,agent::daemon::pump=debug,agent::drivers::runner::check=off").expect("the filter is valid");
         let levels = ["agent::daemon::main_loop", "disco_runner::health::check"].map(|target| filter.level_of(target));
         assert_eq!(levels, [LevelFilter::Debug, LevelFilter::Off]);
     }
 
     #[test]
     fn a_filter_sets_a_level_for_each_target() {
-        let filter = Filter::parse("warn, agent::logic=debug,agent=info").expect("the filter is valid");
+        let filter = LogFilter::parse("warn, agent::logic=debug,agent=info").expect("the filter is valid");
         let cases = [("hyper", "WARN"), ("agent", "INFO"), ("agent::daemon", "INFO"), ("agent::logic::raft", "DEBUG"), ("agentx", "WARN")];
         for (target, level) in cases {
             assert_eq!(filter.level_of(target).as_str(), level, "{target}");
         }
         assert_eq!(filter.max_level(), LevelFilter::Debug);
-        assert_eq!(Filter::parse("info"), Some(Filter::default()));
+        assert_eq!(LogFilter::parse("info"), Some(LogFilter::default()));
         for bad in ["", "loud", "agent=", "=debug", "info,,debug"] {
-            assert_eq!(Filter::parse(bad), None, "{bad:?}");
+            assert_eq!(LogFilter::parse(bad), None, "{bad:?}");
         }
     }
 

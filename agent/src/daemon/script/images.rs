@@ -6,18 +6,18 @@
 //! declaration (`ScriptCall::images`). A stored version has the digests that its plan showed.
 
 use crate::drivers::{
-    images::{Images, Login, Unresolved},
+    images::{Images, RegistryLogin, ResolveError},
     inbox::ReplicaHandle,
 };
 use disco_model::{
     base::digest::Digest,
-    projects::{builds::BUILDER, project::Project, script::KnownImages},
+    projects::{builds::BUILDER, project::ProjectName, script::KnownImages},
     services::{
         container::{Image, ImageConfig, ImageVolumes},
         image::{full_name, owner},
         service::{PortScope, PortSpec, ServiceSpec},
     },
-    volumes::{backup_options::Backups, image_volumes, local_files::FileList},
+    volumes::{backup_options::BackupOptions, image_volumes, local_files::FileList},
 };
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ const HUB: &str = "docker.io";
 pub(super) struct Registries<'a> {
     pub images: &'a Images,
     pub replica: &'a ReplicaHandle,
-    pub project: &'a Project,
+    pub project: &'a ProjectName,
     /// Whether this is `disco plan`, which uploads nothing. In that case, it is not an error if the cluster lacks images and files that
     /// `disco apply` would upload.
     pub is_plan: bool,
@@ -39,13 +39,13 @@ pub(super) struct Registries<'a> {
 }
 
 impl Registries<'_> {
-    async fn resolve(&self, image: &Image) -> Result<Digest, Unresolved> {
+    async fn resolve(&self, image: &Image) -> Result<Digest, ResolveError> {
         self.images.look_up(&image.name, self.login(image).await).await
     }
 
     /// If the replica does not return a login, the caller tries without one: most images need none.
-    async fn login(&self, image: &Image) -> Option<Login> {
-        self.replica.registry_login(self.project, image.registry()).await.ok().flatten().as_ref().and_then(Login::of)
+    async fn login(&self, image: &Image) -> Option<RegistryLogin> {
+        self.replica.registry_login(self.project, image.registry()).await.ok().flatten().as_ref().and_then(RegistryLogin::of)
     }
 
     /// The `VOLUME`s of an image whose name is a full name.
@@ -83,7 +83,7 @@ pub(super) async fn resolve<'a>(
     registries: &Registries<'_>,
     known: &KnownImages,
     files: &FileList,
-    backups: Option<&Backups>,
+    backups: Option<&BackupOptions>,
     services: impl Iterator<Item = (&'a String, &'a mut ServiceSpec)>,
 ) -> Result<Vec<String>, String> {
     let (mut services, mut warnings): (Vec<_>, _) = (services.collect(), Vec::new());
@@ -113,15 +113,15 @@ pub(super) async fn resolve<'a>(
                     checked.map(|()| digest).map_err(|why| format!("service `{service}`: {why}"))?
                 }
                 // The tag may have moved, so keeping the image would claim an update that has not happened.
-                (Err(Unresolved::LoginRefused(why)), _) => {
+                (Err(ResolveError::LoginRefused(why)), _) => {
                     return Err(format!("service `{service}`: {why}; `disco secret set registry/{}` stores a new login", image.registry()));
                 }
-                (Err(Unresolved::Other(why)), Some(before)) => {
+                (Err(ResolveError::Other(why)), Some(before)) => {
                     log::warn!("service {service} keeps its image {name}: {why}");
                     warnings.push(format!("service `{service}` keeps its image, because the registry names none for {name}: {why}"));
                     before
                 }
-                (Err(Unresolved::Other(why)), None) => {
+                (Err(ResolveError::Other(why)), None) => {
                     if registries.login(image).await.is_none() {
                         let _ = registries.without_login.set(image.registry().to_owned());
                     }

@@ -18,16 +18,16 @@ use disco_model::{
     base::ids::{ClusterId, NodeId},
     io::Input,
     projects::{
-        permissions::{Permission, Rights},
-        project::Project,
-        script::{Declaration, Hook, ScriptCall, ScriptReport},
+        permissions::{Permission, Permissions},
+        project::ProjectName,
+        script::{Declaration, ScriptCall, ScriptHook, ScriptReport},
     },
     volumes::local_files::FileList,
 };
 use disco_os::helpers;
 use disco_provider::aws::{AwsConfig, AwsProvider};
 use disco_runner::container;
-use disco_script::{Home, Limits, Modules, ScriptError, ScriptHost, ScriptOptions};
+use disco_script::{Limits, Modules, ProjectContext, ScriptError, ScriptHost, ScriptOptions};
 use futures_lite::future::or;
 use images::Registries;
 use ops::ScriptFunctions;
@@ -54,22 +54,22 @@ enum LaneMessage {
 }
 
 /// Identifies a lane: the project, and whether this is the lane for calls that a user waits for.
-type Key = (Project, bool);
+type Key = (ProjectName, bool);
 
 /// The handle through which the main loop submits calls.
 #[derive(Clone)]
-pub(super) struct Script(Sender<(Option<Key>, LaneMessage)>);
+pub(super) struct ScriptHandle(Sender<(Option<Key>, LaneMessage)>);
 
-impl Script {
+impl ScriptHandle {
     /// Submits a call. Its result is reported as `Input::Scripted { id }`, unless `end` cancels the call first.
     pub(super) fn call(&self, id: u64, call: ScriptCall) {
-        let asked = is_plan(&call) || matches!(call.hook, Hook::Eval { .. });
+        let asked = is_plan(&call) || matches!(call.hook, ScriptHook::Eval { .. });
         // A closed channel means that the daemon is stopping.
         let _ = self.0.try_send((Some((call.project.clone(), asked)), LaneMessage::Call { id, call: Box::new(call) }));
     }
 
     /// Cancels the running calls and ends the executors, either of one project or of all projects.
-    pub(super) fn end(&self, project: Option<Project>) {
+    pub(super) fn end(&self, project: Option<ProjectName>) {
         match project {
             Some(project) => {
                 [false, true].into_iter().for_each(|asked| drop(self.0.try_send((Some((project.clone(), asked)), LaneMessage::End))))
@@ -92,7 +92,7 @@ impl Script {
 }
 
 fn is_plan(call: &ScriptCall) -> bool {
-    call.hook == Hook::Configure && call.modules.version == 0
+    call.hook == ScriptHook::Configure && call.modules.version == 0
 }
 
 fn is_confined(call: &ScriptCall) -> bool {
@@ -146,15 +146,15 @@ struct Runner {
 /// that the script has registered.
 struct LoadedScript {
     /// The version of the modules, and their rights.
-    version: (u64, Option<Rights>),
+    version: (u64, Option<Permissions>),
     host: ScriptHost,
 }
 
 /// Returns the handle for the main loop, and a future that runs the scripts for the lifetime of the daemon.
-pub(super) fn open<T>(replica: ReplicaHandle, node_facts: NodeFacts) -> (Script, impl Future<Output = T>) {
+pub(super) fn open<T>(replica: ReplicaHandle, node_facts: NodeFacts) -> (ScriptHandle, impl Future<Output = T>) {
     let (sender, words) = async_channel::unbounded();
     let lanes = LocalExecutor::new();
-    (Script(sender), async move { lanes.run(dispatch(&lanes, &words, &replica, &node_facts)).await })
+    (ScriptHandle(sender), async move { lanes.run(dispatch(&lanes, &words, &replica, &node_facts)).await })
 }
 
 /// Passes each message to its lane. A lane is created when its first call arrives.
@@ -294,7 +294,7 @@ impl Runner {
     ) -> Result<Result<ScriptReport, String>, ScriptError> {
         let mut report = ScriptReport::default();
         match &call.hook {
-            Hook::Configure => {
+            ScriptHook::Configure => {
                 let (name, declared) = if is_plan(call) { host.plan(ops).await? } else { host.configure(ops).await? };
                 if name != self.node_facts.cluster {
                     let why = format!("cluster.js: init() returned the cluster `{name}`, but this one is `{}`", self.node_facts.cluster);
@@ -341,13 +341,13 @@ impl Runner {
                 }
                 report.declared = Some(declaration);
             }
-            Hook::Leader => host.hook("leader", ops.this_node().await, ops).await?,
-            Hook::Follower => host.hook("follower", ops.this_node().await, ops).await?,
-            Hook::Registered { number, argument } => {
+            ScriptHook::Leader => host.hook("leader", ops.this_node().await, ops).await?,
+            ScriptHook::Follower => host.hook("follower", ops.this_node().await, ops).await?,
+            ScriptHook::Registered { number, argument } => {
                 let argument = serde_json::from_str(argument).unwrap_or_default();
                 host.registered(*number, argument, ops).await?;
             }
-            Hook::Eval { expression } => report.value = host.evaluate(expression, &self.node_facts.cluster, ops).await?,
+            ScriptHook::Eval { expression } => report.value = host.evaluate(expression, &self.node_facts.cluster, ops).await?,
         }
         report.stopped = ops.take_stopped_timers();
         Ok(Ok(report))
@@ -370,7 +370,7 @@ impl Runner {
         ScriptHost::for_cluster(ScriptOptions {
             confined,
             environment: Some(environment),
-            home: Some(Home { cluster: self.node_facts.cluster.clone(), project: call.project.name().to_owned() }),
+            home: Some(ProjectContext { cluster: self.node_facts.cluster.clone(), project: call.project.name().to_owned() }),
             limits: Limits { commands_max: self.node_facts.commands_max, ..Limits::default() },
             ..ScriptOptions::new(Modules::Memory(call.modules.files.clone()))
         })

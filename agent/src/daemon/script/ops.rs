@@ -19,12 +19,12 @@ use disco_model::{
     cluster::node::NodeState,
     command::{Command, ProjectChange},
     projects::{
-        permissions::{Permission, Rights, SCALES},
-        project::Project,
-        script::{Hook, KnownImages, ScriptCall},
+        permissions::{Permission, Permissions, SCALES},
+        project::ProjectName,
+        script::{KnownImages, ScriptCall, ScriptHook},
         secret::SecretName,
     },
-    query::{Answer, Op, Principal, Query, Request, StatusView, View},
+    query::{Answer, Principal, Query, QueryResult, Request, StatusView, WriteOp},
     volumes::local_files::FileList,
 };
 use disco_script::{HostOps, read_service};
@@ -49,12 +49,12 @@ pub(super) struct ScriptFunctions {
     replica: ReplicaHandle,
     node: NodeId,
     term: u64,
-    project: Project,
+    project: ProjectName,
     has_provider: bool,
     /// Whether the script's `configure()` is running. `configure()` may read the cluster's state, but must not change it.
     in_configure: bool,
     /// The state checks them too, but by then an administrator may have applied other modules.
-    rights: Option<Rights>,
+    rights: Option<Permissions>,
     /// A plan leaves no trace, and pipelines make plans for changes that nobody has read yet.
     hides_secrets: bool,
     images: Arc<Images>,
@@ -81,7 +81,7 @@ impl ScriptFunctions {
             term: call.term,
             project: call.project.clone(),
             has_provider: node_facts.has_provider,
-            in_configure: call.hook == Hook::Configure,
+            in_configure: call.hook == ScriptHook::Configure,
             rights: call.modules.rights,
             hides_secrets: is_plan(call) && is_confined(call),
             images: node_facts.images.clone(),
@@ -128,7 +128,7 @@ impl ScriptFunctions {
                 services.into_iter().find(|service| service["name"] == name).ok_or_else(|| format!("there is no service `{name}`"))
             }
             "key.get" => match self.read(Query::ProjectKey { project: self.project.clone(), key: text_argument("key") }).await? {
-                View::Kv { value: Some(bytes), .. } => {
+                QueryResult::Kv { value: Some(bytes), .. } => {
                     String::from_utf8(bytes).map(Value::from).map_err(|_| format!("the value of key `{}` is not valid UTF-8 text", text_argument("key")))
                 }
                 _ => Ok(Value::Null),
@@ -198,13 +198,13 @@ impl ScriptFunctions {
 
     async fn status(&self) -> Result<StatusView, String> {
         match self.read(Query::Status).await? {
-            View::Status(status) => Ok(*status),
+            QueryResult::Status(status) => Ok(*status),
             _ => Err("internal error: the node sent an answer of the wrong type".into()),
         }
     }
 
     /// Reads the leader's state. If this node is not the leader, or no leader can answer, reads this node's own copy, which may be stale.
-    async fn read(&self, query: Query) -> Result<View, String> {
+    async fn read(&self, query: Query) -> Result<QueryResult, String> {
         match self.ask(Request::Read { stale: false, query: query.clone() }).await {
             Answer::Read { view, .. } => Ok(view),
             Answer::AskLeader { .. } | Answer::Unavailable { .. } => match self.ask(Request::Read { stale: true, query }).await {
@@ -222,7 +222,7 @@ impl ScriptFunctions {
     async fn write(&self, command: Command) -> Result<Value, String> {
         self.sequence.set(self.sequence.get() + 1);
         let id = RequestId { client: self.request_client, sequence: self.sequence.get() };
-        match self.ask(Request::Write { id, op: Op::Command(command) }).await {
+        match self.ask(Request::Write { id, op: WriteOp::Command(command) }).await {
             Answer::Written { .. } => Ok(Value::Null),
             other => Err(refusal(other)),
         }

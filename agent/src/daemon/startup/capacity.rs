@@ -1,11 +1,11 @@
 //! Finds out at the start how much of its machine this node has for tasks.
 
 use crate::daemon::config::Config;
-use disco_model::cluster::share::{Offer, Share};
+use disco_model::cluster::share::{ResourceShare, ShareOffer};
 use disco_os::{free_space, machine};
 use std::{fs, path::Path};
 
-pub(in crate::daemon) fn of(config: &Config) -> Offer {
+pub(in crate::daemon) fn of(config: &Config) -> ShareOffer {
     let lent = config.share;
     let group = disco_runner::group_of_tasks(config.runner.is_some());
     let groups = || group.iter().flat_map(|group| group.ancestors());
@@ -19,7 +19,7 @@ pub(in crate::daemon) fn of(config: &Config) -> Offer {
     };
     let memory = memory.filter(|bytes| *bytes < machine::memory());
     let cpus_milli = cpus_milli.filter(|milli| *milli < machine::busy().cpus * 1000);
-    Offer { lent, room: Share { memory, cpus_milli, disk }, ..Offer::default() }
+    ShareOffer { lent, room: ResourceShare { memory, cpus_milli, disk }, ..ShareOffer::default() }
 }
 
 /// A line at the end of disco.toml may land in `[labels]`. It is no error, because such a label may be meant.
@@ -34,11 +34,11 @@ fn looks_like_share(key: &str, value: &str) -> bool {
 }
 
 /// For the node's record, which a leader of an earlier release also reads.
-pub(in crate::daemon) fn memory(offer: &Offer) -> u64 {
+pub(in crate::daemon) fn memory(offer: &ShareOffer) -> u64 {
     offer.room.memory.unwrap_or_else(machine::memory)
 }
 
-pub(in crate::daemon) fn cpus(offer: &Offer) -> u32 {
+pub(in crate::daemon) fn cpus(offer: &ShareOffer) -> u32 {
     offer.room.cpus_milli.map_or_else(machine::cpus, |milli| milli.div_ceil(1000))
 }
 

@@ -9,14 +9,14 @@ use crate::{
         config::Config,
         data_dir::{DataDir, DataDirError, Identity},
     },
-    drivers::store::{Expect, Store, StoreError},
+    drivers::store::{OpenMode, Store, StoreError},
 };
 use disco_model::{base::ids::ClusterId, io::Keyring};
 use disco_os::wall_clock::wall_ms;
 use disco_pki::{Authority, FilesError, KeyFiles, PkiError};
 
 #[derive(Debug, thiserror::Error)]
-pub(in crate::daemon) enum OriginError {
+pub(in crate::daemon) enum CreateClusterError {
     #[error(transparent)]
     File(#[from] FilesError),
     #[error("cannot make the node's certificate")]
@@ -36,11 +36,11 @@ pub(in crate::daemon) fn originate(
     config: &Config,
     image: Option<&Image>,
     name: String,
-) -> Result<Identity, OriginError> {
+) -> Result<Identity, CreateClusterError> {
     let files = KeyFiles::new(data_dir.path());
     let now_ms = wall_ms();
     // A store that is not empty belongs to another node. Check that before anything is written.
-    drop(Store::open(&data_dir.file("store.redb"), Expect::New)?);
+    drop(Store::open(&data_dir.file("store.redb"), OpenMode::New)?);
     let key = files.key_or_new()?;
     let public_key = disco_pki::public_key(&key)?;
     let node = disco_pki::node_of(&public_key);

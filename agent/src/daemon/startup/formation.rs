@@ -10,16 +10,16 @@
 
 use super::{
     image::Image,
-    join::{Applicant, JoinError, Round},
+    join::{JoinApplicant, JoinError, SeedRound},
 };
 use crate::{
     daemon::{config::Config, data_dir::Identity},
     drivers::api::before_join,
 };
-use disco_core::logic::formation::{Forming, Next};
+use disco_core::logic::formation::{ClusterFormation, FormationStep};
 use disco_model::base::ids::NodeId;
 use disco_os::wall_clock::wall_ms;
-use disco_pki::Trust;
+use disco_pki::TlsTrust;
 use futures_lite::future::or;
 use proto::{Listener, ServerLimits, Spawner};
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The result of [`look_around`].
-pub(crate) enum Formed {
+pub(crate) enum FormationResult {
     /// A cluster has admitted this node.
     Joined(Box<Identity>),
     /// There is no cluster to join: this node must originate one.
@@ -40,11 +40,11 @@ pub(crate) enum Formed {
 /// A seed refused this node permanently or sent an invalid reply, a seed belongs to a cluster for which this node has no token, or a file
 /// cannot be written.
 pub(crate) async fn look_around(
-    mut applicant: Applicant<'_>,
+    mut applicant: JoinApplicant<'_>,
     config: &Config,
     image: Option<&Image>,
     spawner: Spawner,
-) -> Result<Formed, JoinError> {
+) -> Result<FormationResult, JoinError> {
     let node = applicant.node();
     let shown = image.and_then(|image| applicant_certificate(&applicant, image));
     let answering = async {
@@ -55,14 +55,14 @@ pub(crate) async fn look_around(
     };
     let looking = async {
         let began = Instant::now();
-        let mut forming = Forming::new(node, config.originate_after_ms, 0);
+        let mut forming = ClusterFormation::new(node, config.originate_after_ms, 0);
         let mut has_told = false;
         loop {
             // A machine may boot before its network is up.
             let is_blind = image.is_some_and(Image::has_project) && !disco_provider::seeds::any_answers(&config.seeds).await;
             let mut seen = match applicant.round(&config.seeds).await? {
-                Round::In(identity) => return Ok(Formed::Joined(identity)),
-                Round::Out { others, seen, .. } => {
+                SeedRound::In(identity) => return Ok(FormationResult::Joined(identity)),
+                SeedRound::Out { others, seen, .. } => {
                     // A seed belongs to another cluster. Report this as an error, instead of silently creating one more cluster.
                     if let Some(address) = others.into_iter().next() {
                         return Err(JoinError::OtherCluster { address });
@@ -77,8 +77,8 @@ pub(crate) async fn look_around(
                 let why = if is_blind { "cannot be looked up" } else { "leads to other machines only. To start one, add this node there" };
                 log::warn!("this node waits, and starts no cluster: `seeds` {why}");
             }
-            if forming.looked(&seen, now) == Next::Originate {
-                return Ok(Formed::Originate);
+            if forming.looked(&seen, now) == FormationStep::Originate {
+                return Ok(FormationResult::Originate);
             }
             async_io::Timer::after(PAUSE).await;
         }
@@ -87,10 +87,10 @@ pub(crate) async fn look_around(
 }
 
 /// A certificate, its key and the CA's certificate, all DER.
-type Shown = (Vec<u8>, Vec<u8>, Vec<u8>);
+type NodeCredentials = (Vec<u8>, Vec<u8>, Vec<u8>);
 
 /// Makes the certificate that this node presents before it is in a cluster. `None` if the certificate cannot be made.
-fn applicant_certificate(applicant: &Applicant<'_>, image: &Image) -> Option<Shown> {
+fn applicant_certificate(applicant: &JoinApplicant<'_>, image: &Image) -> Option<NodeCredentials> {
     // Joining nodes talk only to managers, so this node needs a manager's certificate. It can sign one, because the image has the CA's key.
     let certificate = image.authority.sign_manager(applicant.node(), &disco_pki::public_key(applicant.key()).ok()?, wall_ms()).ok()?;
     Some((certificate, applicant.key().to_vec(), image.authority.certificate().to_vec()))
@@ -98,8 +98,8 @@ fn applicant_certificate(applicant: &Applicant<'_>, image: &Image) -> Option<Sho
 
 /// Answers join requests with "not formed yet". Returns only after an error, which it logs. The search for a cluster continues in that
 /// case.
-async fn answer_joiners(node: NodeId, (certificate, key, ca): Shown, config: &Config, spawner: Spawner) {
-    let trust = Trust::new();
+async fn answer_joiners(node: NodeId, (certificate, key, ca): NodeCredentials, config: &Config, spawner: Spawner) {
+    let trust = TlsTrust::new();
     if let Err(error) = trust.install(&certificate, &key, &ca) {
         return log::warn!("cannot answer join requests while looking for a cluster: {error}");
     }

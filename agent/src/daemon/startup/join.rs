@@ -13,11 +13,11 @@ use crate::{
         data_dir::{DataDir, DataDirError, Identity},
     },
     drivers::{
-        peers::join::{Admitted, Answer, JoinRequest, ask},
-        store::{Expect, Store, StoreError},
+        peers::join::{Answer, JoinAccepted, JoinRequest, ask},
+        store::{OpenMode, Store, StoreError},
     },
 };
-use disco_core::logic::formation::Seen;
+use disco_core::logic::formation::SeedSearchResult;
 use disco_model::base::{
     ids::{ClusterId, NodeId},
     limits::SEEDS_MAX,
@@ -54,17 +54,17 @@ pub(in crate::daemon) enum JoinError {
 ///
 /// # Errors
 /// A seed refused this node permanently or sent an invalid reply, all seeds belong to another cluster, or a file cannot be written.
-pub(in crate::daemon) async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Identity, JoinError> {
+pub(in crate::daemon) async fn join(mut applicant: JoinApplicant<'_>, seeds: &[String]) -> Result<Identity, JoinError> {
     let mut pause = PAUSE_MIN;
     loop {
         match applicant.round(seeds).await? {
-            Round::In(identity) => return Ok(*identity),
+            SeedRound::In(identity) => return Ok(*identity),
             // If every seed has a different CA from the one in the token, the token is wrong. If only some seeds have a different CA, keep
             // trying, because another cluster may have taken over their addresses.
-            Round::Out { others, asked, .. } if others.len() == asked && asked > 0 => {
+            SeedRound::Out { others, asked, .. } if others.len() == asked && asked > 0 => {
                 return Err(JoinError::OtherCluster { address: others.into_iter().next_back().unwrap_or_default() });
             }
-            Round::Out { .. } => {}
+            SeedRound::Out { .. } => {}
         }
         // Randomize the pause, so that nodes that start together do not all ask at the same moment.
         async_io::Timer::after(pause.mul_f32(0.5 + disco_pki::random_fraction())).await;
@@ -73,18 +73,18 @@ pub(in crate::daemon) async fn join(mut applicant: Applicant<'_>, seeds: &[Strin
 }
 
 /// The result of asking every seed once.
-pub(in crate::daemon) enum Round {
+pub(in crate::daemon) enum SeedRound {
     In(Box<Identity>),
     Out {
         asked: usize,
         /// The addresses of the seeds whose CA differs from the one in the token.
         others: Vec<String>,
-        seen: Seen,
+        seen: SeedSearchResult,
     },
 }
 
 /// A node that wants to join. Its key is on disk, and its request is ready.
-pub(in crate::daemon) struct Applicant<'a> {
+pub(in crate::daemon) struct JoinApplicant<'a> {
     data_dir: &'a DataDir,
     files: KeyFiles,
     /// `None`: the node can look for a cluster, but not join it.
@@ -97,7 +97,7 @@ pub(in crate::daemon) struct Applicant<'a> {
     logged: BTreeMap<String, String>,
 }
 
-impl<'a> Applicant<'a> {
+impl<'a> JoinApplicant<'a> {
     /// # Errors
     /// The data dir already holds another node's state, or it cannot be written.
     pub(in crate::daemon) fn new(
@@ -107,9 +107,9 @@ impl<'a> Applicant<'a> {
         name: String,
         address: String,
         spawner: Spawner,
-    ) -> Result<Applicant<'a>, JoinError> {
+    ) -> Result<JoinApplicant<'a>, JoinError> {
         let files = KeyFiles::new(data_dir.path());
-        drop(Store::open(&data_dir.file("store.redb"), Expect::New)?);
+        drop(Store::open(&data_dir.file("store.redb"), OpenMode::New)?);
         let key = files.key_or_new()?;
         let offer = capacity::of(config);
         let join_request = JoinRequest {
@@ -122,7 +122,7 @@ impl<'a> Applicant<'a> {
             instance: config.instance.clone(),
         };
         let node = disco_pki::node_of(&disco_pki::public_key(&key)?);
-        Ok(Applicant { data_dir, files, token, key, node, join_request, spawner, logged: BTreeMap::new() })
+        Ok(JoinApplicant { data_dir, files, token, key, node, join_request, spawner, logged: BTreeMap::new() })
     }
 
     pub(in crate::daemon) fn node(&self) -> NodeId {
@@ -138,8 +138,8 @@ impl<'a> Applicant<'a> {
     ///
     /// # Errors
     /// A seed refused this node permanently or sent an invalid reply, or a file cannot be written.
-    pub(in crate::daemon) async fn round(&mut self, seeds: &[String]) -> Result<Round, JoinError> {
-        let (mut asked, mut others, mut seen) = (0, Vec::new(), Seen::default());
+    pub(in crate::daemon) async fn round(&mut self, seeds: &[String]) -> Result<SeedRound, JoinError> {
+        let (mut asked, mut others, mut seen) = (0, Vec::new(), SeedSearchResult::default());
         let addresses = disco_provider::seeds::resolve(seeds).await;
         let is_unlisted = addresses.iter().any(|one| one.parse::<SocketAddr>().is_ok()) && !addresses.contains(&self.join_request.address);
         for address in addresses {
@@ -149,7 +149,7 @@ impl<'a> Applicant<'a> {
             asked += 1;
             let tls = disco_pki::joiner_tls(self.token.as_ref().map_or([0; 32], |token| token.ca_digest));
             match ask(&self.spawner, &address, tls, self.token.as_ref(), &self.join_request).await {
-                Answer::Admitted(admitted) => return self.take(&address, *admitted).map(|identity| Round::In(Box::new(identity))),
+                Answer::Admitted(admitted) => return self.take(&address, *admitted).map(|identity| SeedRound::In(Box::new(identity))),
                 Answer::Unformed(id) => seen.unformed.extend(id),
                 Answer::Never(why) => return Err(JoinError::Refused { address, why }),
                 Answer::OtherCa => others.push(address),
@@ -163,7 +163,7 @@ impl<'a> Applicant<'a> {
         }
         // Behind a NAT, or with several addresses, this node gets its own answer.
         seen.is_outsider = is_unlisted && !seen.unformed.contains(&self.node);
-        Ok(Round::Out { asked, others, seen })
+        Ok(SeedRound::Out { asked, others, seen })
     }
 
     /// Logs a problem with a seed, unless the same problem was the last one logged for this seed.
@@ -178,7 +178,7 @@ impl<'a> Applicant<'a> {
         }
     }
 
-    fn take(&self, seed: &str, admitted: Admitted) -> Result<Identity, JoinError> {
+    fn take(&self, seed: &str, admitted: JoinAccepted) -> Result<Identity, JoinError> {
         let token = self.token.as_ref().expect("no manager admits a node without a token");
         let cluster = check(seed, &admitted, token, self.node, &self.key)?;
         self.files.save_certificates(&admitted.certificate, &admitted.ca)?;
@@ -191,7 +191,7 @@ impl<'a> Applicant<'a> {
 }
 
 /// Checks that the certificate is for our key and is signed by the CA that the token names.
-fn check(seed: &str, admitted: &Admitted, token: &JoinToken, node: NodeId, key: &[u8]) -> Result<ClusterId, JoinError> {
+fn check(seed: &str, admitted: &JoinAccepted, token: &JoinToken, node: NodeId, key: &[u8]) -> Result<ClusterId, JoinError> {
     let bad_reply = |why: &str| JoinError::BadReply { address: seed.to_owned(), why: why.to_owned() };
     if disco_pki::ca_digest(&admitted.ca) != token.ca_digest {
         return Err(bad_reply("its CA is not the one in the token"));
@@ -201,7 +201,7 @@ fn check(seed: &str, admitted: &Admitted, token: &JoinToken, node: NodeId, key: 
     }
     // Install the certificate in a temporary `Trust`. This runs the checks that TLS will make later, so a bad certificate is noticed before
     // any file is written.
-    let trust = disco_pki::Trust::new();
+    let trust = disco_pki::TlsTrust::new();
     trust.install(&admitted.certificate, key, &admitted.ca).map_err(|source| JoinError::Reply { address: seed.to_owned(), source })?;
     let identity = trust.identity().expect("the lines above have installed it");
     if identity.subject != disco_pki::Subject::Node(node) {

@@ -10,13 +10,13 @@ use crate::daemon::{
     upgrade::Program,
 };
 use disco_core::logic::{
-    plan::Pace,
+    plan::ProviderPolling,
     replica,
     replica::{Genesis, Timings},
 };
 use disco_model::{base::limits, cluster::node::TaskUsers, io::Keyring, network::certificate::CertificateAuthority, query::ManagerAddress};
 use disco_os::{machine, wall_clock, wall_clock::wall_ms};
-use disco_pki::Trust;
+use disco_pki::TlsTrust;
 use disco_provider::unit;
 use std::path::Path;
 
@@ -27,7 +27,7 @@ use std::path::Path;
 pub(crate) fn replica_config(
     config: &Config,
     saved: &SavedState,
-    trust: &Trust,
+    trust: &TlsTrust,
     advertised: String,
     keyring: Option<Keyring>,
     program: &Program,
@@ -54,9 +54,9 @@ pub(crate) fn replica_config(
         on_stop: config.on_stop,
         has_provider: config.provider.is_some(),
         pace: match &config.provider {
-            Some(ProviderConfig::Aws { .. }) => Pace::Cloud,
-            Some(ProviderConfig::Script { .. }) => Pace::Script,
-            Some(ProviderConfig::Local { .. }) | None => Pace::Free,
+            Some(ProviderConfig::Aws { .. }) => ProviderPolling::Cloud,
+            Some(ProviderConfig::Script { .. }) => ProviderPolling::Script,
+            Some(ProviderConfig::Local { .. }) | None => ProviderPolling::Free,
         },
         // The nodes of the `local` provider have loopback addresses, which no certificate authority can reach.
         authority: match &config.provider {
@@ -90,7 +90,7 @@ fn task_users(config: &Config) -> TaskUsers {
 }
 
 /// The first state of the cluster that this node originates.
-fn genesis(config: &Config, saved: &SavedState, trust: &Trust) -> Result<Genesis, ImageError> {
+fn genesis(config: &Config, saved: &SavedState, trust: &TlsTrust) -> Result<Genesis, ImageError> {
     let identity = saved.identity();
     let ca = trust.authorities().swap_remove(0).0;
     let tokens = Image::of(config)?.map(|image| image.token_records(wall_ms())).unwrap_or_default();

@@ -11,11 +11,11 @@ mod proof;
 mod reach;
 mod user_certificate;
 
-use self::{http::Http, proof::Proof};
-use crate::drivers::dns::Evaluate;
+use self::{http::Http, proof::DnsChallenge};
+use crate::drivers::dns::ScriptEvaluator;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use disco_model::{
-    network::certificate::{CertificateAuthority, CertificateCall, Certified},
+    network::certificate::{CertificateAuthority, CertificateCall, CertificateResult},
     projects::secret::SecretValue,
 };
 use futures_lite::future::block_on;
@@ -35,34 +35,36 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Carries out one step. Returns the domain name from `call` (empty if there is none) and the result. `evaluate` calls the DNS functions of
 /// cluster.js: see `drivers/dns`.
-pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certified) {
+pub fn carry_out(call: &CertificateCall, evaluate: ScriptEvaluator) -> (String, CertificateResult) {
     match call {
         CertificateCall::MakeAccount => (String::new(), make_account()),
         CertificateCall::Order { name, authority, account, binding, thumbprint, insists, dns } => {
             let found = if dns.is_some() { Ok(()) } else { reach::leads_here(name, thumbprint) };
             let ordered = match found {
-                Err(trouble) if !(trouble.has_address && *insists) => Err(Certified::NotNow { why: trouble.why, wait_ms: None }),
+                Err(trouble) if !(trouble.has_address && *insists) => Err(CertificateResult::NotNow { why: trouble.why, wait_ms: None }),
                 _ => Session::open(authority, account, binding.as_ref()).and_then(|session| session.order(name)),
             };
             (name.clone(), ordered.unwrap_or_else(|failed| failed))
         }
         CertificateCall::Continue { name, authority, account, url, key, dns } => {
-            let proof = dns.as_ref().map(|access| Proof::new(access, name, evaluate));
+            let proof = dns.as_ref().map(|access| DnsChallenge::new(access, name, evaluate));
             let went_on =
                 Session::open(authority, account, None).and_then(|session| session.go_on(name, url, key.as_ref(), proof.as_ref()));
             (name.clone(), went_on.unwrap_or_else(|failed| failed))
         }
         CertificateCall::Read { name, source, value } => (name.clone(), user_certificate::read(name, source, value)),
         CertificateCall::Ask { name, authority, chain } => {
-            (name.clone(), Certified::Advised { renew_from_ms: advice::renew_from_ms(authority, chain) })
+            (name.clone(), CertificateResult::Advised { renew_from_ms: advice::renew_from_ms(authority, chain) })
         }
     }
 }
 
 /// Generates the account's key. The account itself is registered later, when the first order is placed with each authority.
-fn make_account() -> Certified {
+fn make_account() -> CertificateResult {
     match KeyPair::generate() {
-        Ok(key) => Certified::AccountMade { thumbprint: thumbprint(key.public_key_raw()), key: SecretValue::new(key.serialize_der()) },
+        Ok(key) => {
+            CertificateResult::AccountMade { thumbprint: thumbprint(key.public_key_raw()), key: SecretValue::new(key.serialize_der()) }
+        }
         Err(error) => not_now(&format!("cannot make a key: {error}")),
     }
 }
@@ -84,8 +86,8 @@ fn is_problem(error: &Error, name: &str) -> bool {
     problem.r#type.as_deref().and_then(|kind| kind.strip_prefix("urn:ietf:params:acme:error:")) == Some(name)
 }
 
-fn not_now(why: &str) -> Certified {
-    Certified::NotNow { why: why.into(), wait_ms: None }
+fn not_now(why: &str) -> CertificateResult {
+    CertificateResult::NotNow { why: why.into(), wait_ms: None }
 }
 
 /// A session with an authority at which our account is registered.
@@ -97,7 +99,7 @@ struct Session {
 
 impl Session {
     /// Opens a session. Registers the account if the authority does not know the account's key yet.
-    fn open(authority: &CertificateAuthority, key: &SecretValue, binding: Option<&SecretValue>) -> Result<Session, Certified> {
+    fn open(authority: &CertificateAuthority, key: &SecretValue, binding: Option<&SecretValue>) -> Result<Session, CertificateResult> {
         let http = Http::new(authority.root.as_deref()).map_err(|why| not_now(&why))?;
         let pkcs8 = || PrivatePkcs8KeyDer::from(key.as_bytes().to_vec());
         Key::from_pkcs8_der(pkcs8()).map_err(|error| not_now(&format!("the account's key cannot be used: {error}")))?;
@@ -121,24 +123,30 @@ impl Session {
         Ok(Session { account, authority: authority.url.clone(), http })
     }
 
-    fn failed(&self, error: Error) -> Certified {
+    fn failed(&self, error: Error) -> CertificateResult {
         failure(&self.authority, &self.http, error)
     }
 
-    fn order(&self, name: &str) -> Result<Certified, Certified> {
+    fn order(&self, name: &str) -> Result<CertificateResult, CertificateResult> {
         let key = KeyPair::generate().map_err(|error| not_now(&format!("cannot make a key: {error}")))?;
         let names = [Identifier::Dns(name.to_owned())];
         let order = block_on(self.account.new_order(&NewOrder::new(&names))).map_err(|error| self.failed(error))?;
         let key = SecretValue::new(key.serialize_pem().into_bytes());
-        Ok(Certified::Ordered { authority: self.authority.clone(), url: order.url().to_owned(), key })
+        Ok(CertificateResult::Ordered { authority: self.authority.clone(), url: order.url().to_owned(), key })
     }
 
     /// Advances the order. `key` is the private key for the certificate. Without `key`, this function stops when the order is ready to be
     /// finalized. With `key`, it continues until the certificate is issued.
-    fn go_on(&self, name: &str, url: &str, key: Option<&SecretValue>, proof: Option<&Proof>) -> Result<Certified, Certified> {
+    fn go_on(
+        &self,
+        name: &str,
+        url: &str,
+        key: Option<&SecretValue>,
+        proof: Option<&DnsChallenge>,
+    ) -> Result<CertificateResult, CertificateResult> {
         let failed = |error| match self.failed(error) {
             // If the authority only asks us to slow down, keep the order, because a new order would need even more requests.
-            Certified::Refused { why, wait_ms: Some(wait_ms) } => Certified::NotNow { why, wait_ms: Some(wait_ms) },
+            CertificateResult::Refused { why, wait_ms: Some(wait_ms) } => CertificateResult::NotNow { why, wait_ms: Some(wait_ms) },
             other => other,
         };
         let mut order = block_on(self.account.order(url.to_owned())).map_err(failed)?;
@@ -150,7 +158,7 @@ impl Session {
                 block_on(proof.remove(&mut order));
             }
             match (status, key) {
-                (OrderStatus::Invalid, _) => return Ok(Certified::Refused { why: self.reason(&mut order), wait_ms: None }),
+                (OrderStatus::Invalid, _) => return Ok(CertificateResult::Refused { why: self.reason(&mut order), wait_ms: None }),
                 (OrderStatus::Pending, _) => {
                     match proof {
                         // Setting the DNS records may take a minute. Restart the time limit, so that the authority has time to check them.
@@ -161,9 +169,9 @@ impl Session {
                         None => block_on(answer_challenges(&mut order)).map_err(failed)?,
                     }
                 }
-                (OrderStatus::Ready | OrderStatus::Processing | OrderStatus::Valid, None) => return Ok(Certified::Ready),
+                (OrderStatus::Ready | OrderStatus::Processing | OrderStatus::Valid, None) => return Ok(CertificateResult::Ready),
                 (OrderStatus::Ready, Some(key)) => {
-                    let request = signing_request(name, key).map_err(|why| Certified::Refused { why, wait_ms: None })?;
+                    let request = signing_request(name, key).map_err(|why| CertificateResult::Refused { why, wait_ms: None })?;
                     block_on(order.finalize_csr(&request)).map_err(failed)?;
                     if order.state().status == OrderStatus::Valid {
                         continue;
@@ -177,7 +185,7 @@ impl Session {
             }
             let wait = self.http.retry_after().unwrap_or(LOOK_AGAIN).max(LOOK_AGAIN);
             if Instant::now() + wait > until {
-                return Ok(Certified::Pending { wait_ms: self.http.retry_after().map(milliseconds) });
+                return Ok(CertificateResult::Pending { wait_ms: self.http.retry_after().map(milliseconds) });
             }
             thread::sleep(wait);
             block_on(order.refresh()).map_err(failed)?;
@@ -225,10 +233,10 @@ fn signing_request(name: &str, key: &SecretValue) -> Result<Vec<u8>, String> {
     Ok(request.serialize_request(&key).map_err(unusable)?.der().to_vec())
 }
 
-fn issued(chain: String) -> Result<Certified, Certified> {
+fn issued(chain: String) -> Result<CertificateResult, CertificateResult> {
     let first = pem::parse(&chain).map_err(|error| not_now(&format!("the certificate cannot be read: {error}")))?;
     let (from_ms, until_ms) = validity(first.contents()).map_err(|why| not_now(&why))?;
-    Ok(Certified::Issued { chain, from_ms, until_ms })
+    Ok(CertificateResult::Issued { chain, from_ms, until_ms })
 }
 
 /// Returns the start and the end of a certificate's validity, in milliseconds since 1970.
@@ -240,19 +248,19 @@ fn validity(certificate: &[u8]) -> Result<(u64, u64), String> {
 }
 
 /// Converts an error to a step result. The result says whether the order has failed for good or can be tried again.
-fn failure(authority: &str, http: &Http, error: Error) -> Certified {
+fn failure(authority: &str, http: &Http, error: Error) -> CertificateResult {
     let (host, wait_ms) = (host_of(authority), http.retry_after().map(milliseconds));
     match error {
         // After `badNonce`, the same request may be sent again (RFC 8555, section 6.5). `instant_acme` has already tried three times, so
         // leave the next attempt to the leader.
-        error if is_problem(&error, "badNonce") => Certified::Pending { wait_ms: None },
+        error if is_problem(&error, "badNonce") => CertificateResult::Pending { wait_ms: None },
         // RFC 8555, section 6.7: the server itself has a problem, so the order may still succeed.
         Error::Api(problem) if problem.status.is_some_and(|status| status >= 500) => {
-            Certified::NotNow { why: format!("{host} has a problem: {}", text_of(&problem)), wait_ms }
+            CertificateResult::NotNow { why: format!("{host} has a problem: {}", text_of(&problem)), wait_ms }
         }
-        Error::Api(problem) => Certified::Refused { why: format!("{host} refuses: {}", text_of(&problem)), wait_ms },
-        Error::Other(error) => Certified::NotNow { why: format!("cannot reach {host}: {error}"), wait_ms },
-        other => Certified::NotNow { why: format!("{host} sent an invalid answer: {other}"), wait_ms },
+        Error::Api(problem) => CertificateResult::Refused { why: format!("{host} refuses: {}", text_of(&problem)), wait_ms },
+        Error::Other(error) => CertificateResult::NotNow { why: format!("cannot reach {host}: {error}"), wait_ms },
+        other => CertificateResult::NotNow { why: format!("{host} sent an invalid answer: {other}"), wait_ms },
     }
 }
 
@@ -285,7 +293,7 @@ mod tests {
     #[test]
     fn an_unusable_account_key_is_not_blamed_on_the_authority() {
         let authority = CertificateAuthority { url: "https://127.0.0.1:1/directory".into(), root: None };
-        let Err(Certified::NotNow { why, .. }) = Session::open(&authority, &SecretValue::new(b"no key".to_vec()), None) else {
+        let Err(CertificateResult::NotNow { why, .. }) = Session::open(&authority, &SecretValue::new(b"no key".to_vec()), None) else {
             panic!("the session does not fail for now");
         };
         assert!(why.starts_with("the account's key cannot be used"), "{why}");

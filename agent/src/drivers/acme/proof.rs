@@ -1,23 +1,23 @@
 //! Uses DNS records to prove to an authority that the cluster controls a name (dns-01, RFC 8555, 8.4).
 
-use crate::drivers::{dns, dns::Evaluate};
+use crate::drivers::{dns, dns::ScriptEvaluator};
 use disco_model::network::dns::DnsAccess;
 use instant_acme::{AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Order};
 use std::cell::RefCell;
 
-pub(super) struct Proof<'a> {
+pub(super) struct DnsChallenge<'a> {
     access: &'a DnsAccess,
     /// The name of the record.
     record: String,
-    evaluate: Evaluate<'a>,
+    evaluate: ScriptEvaluator<'a>,
     /// The values of the TXT records that are already set. The status of a challenge does not show whether its record is set, because the
     /// challenge may stay pending until the authority has checked the record.
     given: RefCell<Vec<String>>,
 }
 
-impl<'a> Proof<'a> {
-    pub(super) fn new(access: &'a DnsAccess, name: &str, evaluate: Evaluate<'a>) -> Proof<'a> {
-        Proof { access, record: format!("_acme-challenge.{}", name.trim_start_matches("*.")), evaluate, given: RefCell::default() }
+impl<'a> DnsChallenge<'a> {
+    pub(super) fn new(access: &'a DnsAccess, name: &str, evaluate: ScriptEvaluator<'a>) -> DnsChallenge<'a> {
+        DnsChallenge { access, record: format!("_acme-challenge.{}", name.trim_start_matches("*.")), evaluate, given: RefCell::default() }
     }
 
     /// Sets the DNS records, and then asks the authority to check them. Returns whether any record had to be set. The inner error is a

@@ -20,7 +20,7 @@ const ANSWER_BYTES_MAX: u64 = 8 * 1024;
 
 /// Why a name does not point to this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Trouble {
+pub(crate) struct NameProblem {
     /// The reason and how to correct it, as a message for the user.
     pub why: String,
     /// If so, the authority may still reach the cluster from outside.
@@ -32,15 +32,15 @@ pub(crate) struct Trouble {
 ///
 /// # Errors
 /// An address does not give the right answer. The error names the first such address, and the DNS record to correct.
-pub(crate) fn leads_here(name: &str, thumbprint: &str) -> Result<(), Trouble> {
+pub(crate) fn leads_here(name: &str, thumbprint: &str) -> Result<(), NameProblem> {
     let found = (name, PORT).to_socket_addrs().map(|addresses| addresses.map(|address| address.ip()).collect()).unwrap_or_default();
     check(name, found, PORT, thumbprint)
 }
 
-fn check(name: &str, addresses: BTreeSet<IpAddr>, port: u16, thumbprint: &str) -> Result<(), Trouble> {
+fn check(name: &str, addresses: BTreeSet<IpAddr>, port: u16, thumbprint: &str) -> Result<(), NameProblem> {
     if addresses.is_empty() {
         let why = format!("DNS has no address for {name}: set an A record for it with the public address of this cluster");
-        return Err(Trouble { why, has_address: false });
+        return Err(NameProblem { why, has_address: false });
     }
     for address in addresses.into_iter().take(ADDRESSES_MAX) {
         let token = format!("{TEST_TOKEN}{}", hex::encode(disco_pki::random_bytes::<16>()));
@@ -55,7 +55,7 @@ fn check(name: &str, addresses: BTreeSet<IpAddr>, port: u16, thumbprint: &str) -
             Err(error) => format!("port {port} cannot be reached there ({error}): open it"),
         };
         let why = format!("{name} leads to {address}, but {what}, or correct the {record} record");
-        return Err(Trouble { why, has_address: true });
+        return Err(NameProblem { why, has_address: true });
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Reads a certificate that a user has stored as a secret. The secret is PEM text with the certificate, the certificates of its issuers,
 //! and the private key. The key may come before or after the certificates.
 
-use disco_model::{network::certificate::Certified, projects::secret::SecretValue};
+use disco_model::{network::certificate::CertificateResult, projects::secret::SecretValue};
 use pem::Pem;
 use rustls::{
     CertificateError, Error, InconsistentKeys,
@@ -12,11 +12,11 @@ use rustls::{
     sign::CertifiedKey,
 };
 
-pub(super) fn read(name: &str, source: &str, value: &SecretValue) -> Certified {
+pub(super) fn read(name: &str, source: &str, value: &SecretValue) -> CertificateResult {
     let source = source.to_owned();
     match parse(name, value) {
-        Ok((chain, key, (from_ms, until_ms))) => Certified::Brought { source, chain, key, from_ms, until_ms },
-        Err(why) => Certified::Unusable { source, why },
+        Ok((chain, key, (from_ms, until_ms))) => CertificateResult::Brought { source, chain, key, from_ms, until_ms },
+        Err(why) => CertificateResult::Unusable { source, why },
     }
 }
 
@@ -67,11 +67,11 @@ mod tests {
         let (chain, key) = make(&["example.org", "*.example.org"]);
         let (other, _) = make(&["example.com"]);
         let read = |name: &str, text: String| match read(name, "secret 1", &SecretValue::new(text.into_bytes())) {
-            Certified::Brought { chain, key, from_ms, until_ms, .. } => {
+            CertificateResult::Brought { chain, key, from_ms, until_ms, .. } => {
                 assert!(from_ms < until_ms && !chain.contains("PRIVATE") && !key.as_text().expect("PEM is text").contains("CERTIFICATE"));
                 Ok(pem::parse_many(chain).expect("it is PEM").len())
             }
-            Certified::Unusable { why, .. } => Err(why),
+            CertificateResult::Unusable { why, .. } => Err(why),
             other => panic!("{other:?}"),
         };
         // The second certificate is the issuer's.

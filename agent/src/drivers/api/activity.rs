@@ -8,7 +8,7 @@ use std::sync::{
 
 /// What caused the work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum ActivityKind {
     /// Work caused by a request. More requests are likely to follow.
     Asked,
     /// Occasional work that the node does on its own, for example applying a change or reading a response from the provider.
@@ -32,8 +32,8 @@ impl Default for Activity {
 
 impl Activity {
     /// Reports work that may have allocated memory.
-    pub fn note(&self, work: Work) {
-        if work == Work::Asked {
+    pub fn note(&self, work: ActivityKind) {
+        if work == ActivityKind::Asked {
             self.asked.store(true, Ordering::Release);
         }
         // If the channel is full, a signal is waiting already.
@@ -41,9 +41,9 @@ impl Activity {
     }
 
     /// Waits for the next signal. Signals since the last call are combined: the result is `Asked` if any of them was `Asked`.
-    pub async fn wait(&self) -> Work {
+    pub async fn wait(&self) -> ActivityKind {
         self.noted.recv().await.expect("`self` also holds the sender");
-        if self.asked.swap(false, Ordering::Acquire) { Work::Asked } else { Work::Routine }
+        if self.asked.swap(false, Ordering::Acquire) { ActivityKind::Asked } else { ActivityKind::Routine }
     }
 }
 
@@ -54,11 +54,11 @@ mod tests {
     #[test]
     fn work_for_a_request_takes_precedence_over_routine_work() {
         let activity = Activity::default();
-        activity.note(Work::Routine);
-        activity.note(Work::Asked);
-        activity.note(Work::Routine);
-        assert_eq!(smol::block_on(activity.wait()), Work::Asked);
-        activity.note(Work::Routine);
-        assert_eq!(smol::block_on(activity.wait()), Work::Routine);
+        activity.note(ActivityKind::Routine);
+        activity.note(ActivityKind::Asked);
+        activity.note(ActivityKind::Routine);
+        assert_eq!(smol::block_on(activity.wait()), ActivityKind::Asked);
+        activity.note(ActivityKind::Routine);
+        assert_eq!(smol::block_on(activity.wait()), ActivityKind::Routine);
     }
 }

@@ -7,18 +7,18 @@
 
 use super::{
     Api,
-    activity::Work,
+    activity::ActivityKind,
     throttle::{REFUSAL_DELAY, Throttle, source_of},
 };
 use async_channel::{Receiver, Sender};
 use bytes::Bytes;
 use disco_model::{
     base::limits::ARTIFACT_FETCH_MS_MAX,
-    cluster::token::ShownToken,
+    cluster::token::PresentedToken,
     query::{Answer, Principal, Request as Ask},
 };
 use disco_os::digest::Digest;
-use disco_pki::Purpose;
+use disco_pki::SignaturePurpose;
 use futures_lite::{FutureExt, Stream, StreamExt};
 use http::{Method, Request, Response, StatusCode};
 use proto::{
@@ -67,12 +67,12 @@ async fn answer(api: &Arc<Api>, request: &Request<()>) -> Result<Response<Body>,
         refusal(StatusCode::TOO_MANY_REQUESTS, "this node already sends as many programs as it can; ask another node, or try again later")
     };
     let place = api.fetches.clone().try_acquire_arc().ok_or_else(busy)?;
-    api.activity.note(Work::Asked);
+    api.activity.note(ActivityKind::Asked);
     let unreadable = |error: io::Error| (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the program: {error}"));
     let outgoing = api.artifacts.send(wanted).await.map_err(unreadable)?;
     let outgoing = outgoing.ok_or_else(|| refusal(StatusCode::NOT_FOUND, "this node does not have that program"))?;
     let length = outgoing.length;
-    let sending = Sending::begin(api.peers.spawner(), outgoing.chunks, place, Duration::from_millis(ARTIFACT_FETCH_MS_MAX));
+    let sending = ArtifactStream::begin(api.peers.spawner(), outgoing.chunks, place, Duration::from_millis(ARTIFACT_FETCH_MS_MAX));
     Ok(download(length, sending))
 }
 
@@ -116,9 +116,9 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
 
 /// Returns the token from which the pass was derived. Also accepts a plain token, because machines launched by release 69c97c8 send the
 /// token instead of a pass. The replica refuses it once the upgrade is finished (`logic/compat/tokens.rs`).
-fn token_of(trust: &disco_pki::Trust, text: &str) -> Option<ShownToken> {
-    match text.parse::<disco_pki::FetchPass>() {
-        Ok(pass) => pass.0.check(&trust.authorities(), Purpose::Fetch),
+fn token_of(trust: &disco_pki::TlsTrust, text: &str) -> Option<PresentedToken> {
+    match text.parse::<disco_pki::FetchToken>() {
+        Ok(pass) => pass.0.check(&trust.authorities(), SignaturePurpose::Fetch),
         Err(_) => text.parse::<disco_pki::JoinToken>().ok().map(|token| token.sent()),
     }
 }
@@ -130,15 +130,20 @@ fn bare(request: &Request<()>) -> tonic::Request<()> {
 
 /// The chunks of one download, with a time limit. The stream cannot enforce the limit itself, because it is not polled if the client stops
 /// reading. So when the time is up, a separate timer task stops reading the file and frees the slot for the next download.
-pub(super) struct Sending {
+pub(super) struct ArtifactStream {
     chunks: futures_lite::stream::Boxed<io::Result<Bytes>>,
     ends_at: Instant,
     /// When the download is over, this sender is dropped, which ends the timer task.
     _over: Sender<()>,
 }
 
-impl Sending {
-    pub(super) fn begin(spawner: &Spawner, chunks: Receiver<io::Result<Bytes>>, place: SemaphoreGuardArc, time: Duration) -> Sending {
+impl ArtifactStream {
+    pub(super) fn begin(
+        spawner: &Spawner,
+        chunks: Receiver<io::Result<Bytes>>,
+        place: SemaphoreGuardArc,
+        time: Duration,
+    ) -> ArtifactStream {
         let ends_at = Instant::now() + time;
         let (over, heard_over) = async_channel::bounded::<()>(1);
         let reading = chunks.clone();
@@ -154,11 +159,11 @@ impl Sending {
             drop(place);
         };
         spawner.0.spawn(alarm).detach();
-        Sending { chunks: chunks.boxed(), ends_at, _over: over }
+        ArtifactStream { chunks: chunks.boxed(), ends_at, _over: over }
     }
 }
 
-impl Stream for Sending {
+impl Stream for ArtifactStream {
     type Item = io::Result<Bytes>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
@@ -180,7 +185,7 @@ mod tests {
         let places = Arc::new(smol::lock::Semaphore::new(1));
         let (file, chunks) = async_channel::bounded(1);
         let place = places.clone().try_acquire_arc().expect("a place is free");
-        let mut sending = Sending::begin(&spawner, chunks, place, Duration::from_millis(50));
+        let mut sending = ArtifactStream::begin(&spawner, chunks, place, Duration::from_millis(50));
         block_on(spawner.0.run(async {
             file.send(Ok(Bytes::from_static(b"piece"))).await.expect("the channel has a receiver");
             // The slot should become free, even though `sending` still exists and has never been polled.

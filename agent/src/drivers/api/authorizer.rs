@@ -6,12 +6,12 @@
 
 use disco_model::{
     base::ids::NodeId,
-    cluster::admin::{AdminAccess, Issuer, PublicKey},
-    io::Access,
+    cluster::admin::{AdminAccess, CertificateRequester, PublicKey},
+    io::AllowedCallers,
     projects::permissions::{ONLY_READS, only_deploys},
     query::Principal,
 };
-use disco_pki::{Admitted, CallerVerifier, Identity, Refusal, Subject};
+use disco_pki::{AdmittedCaller, CallerVerifier, Identity, Refusal, Subject};
 use proto::{Caller, CallerStatusHandle, wire::refusal::refuse};
 use std::sync::Arc;
 use tonic::{Request, Status};
@@ -26,7 +26,7 @@ impl Authorizer {
     }
 
     /// Replaces the lists of nodes and administrators with newer ones.
-    pub fn learn(&self, access: Arc<Access>) {
+    pub fn learn(&self, access: Arc<AllowedCallers>) {
         self.callers.update(access);
     }
 
@@ -124,15 +124,15 @@ impl Authorizer {
         }
     }
 
-    /// Accepts an administrator or a manager, and returns the caller as an `Issuer`. The list of administrators records the issuer of each
+    /// Accepts an administrator or a manager, and returns the caller as an `CertificateRequester`. The list of administrators records the issuer of each
     /// certificate. `here` is the id of this node.
-    pub fn issuer<T>(&self, request: &Request<T>, what: &str, here: NodeId) -> Result<Issuer, Status> {
+    pub fn issuer<T>(&self, request: &Request<T>, what: &str, here: NodeId) -> Result<CertificateRequester, Status> {
         self.admin_or_manager(request, what)?;
-        let Some(certificate) = caller(request).certificate.as_ref() else { return Ok(Issuer::Socket(here)) };
+        let Some(certificate) = caller(request).certificate.as_ref() else { return Ok(CertificateRequester::Socket(here)) };
         let identity = Identity::read(certificate).map_err(|error| unknown_caller(error.to_string()))?;
         Ok(match identity.subject {
-            Subject::Node(node) => Issuer::Node(node),
-            Subject::Admin(_) | Subject::Deploy(..) | Subject::Read(_) => Issuer::Admin(PublicKey(identity.public_key)),
+            Subject::Node(node) => CertificateRequester::Node(node),
+            Subject::Admin(_) | Subject::Deploy(..) | Subject::Read(_) => CertificateRequester::Admin(PublicKey(identity.public_key)),
         })
     }
 
@@ -181,18 +181,20 @@ impl Authorizer {
     /// `denied`, or the reason why this node does not accept the caller at all.
     pub fn manager<T>(&self, request: &Request<T>, what: &str) -> Result<NodeId, Status> {
         match self.check(request)? {
-            Admitted { principal: Principal::Node(node), manager: true } => Ok(node),
-            Admitted { principal: Principal::Node(node), .. } => Err(denied(format!("node {node} is a worker; only managers may {what}"))),
-            Admitted { principal: Principal::Admin | Principal::Deploy(..) | Principal::Reader, .. } => {
+            AdmittedCaller { principal: Principal::Node(node), manager: true } => Ok(node),
+            AdmittedCaller { principal: Principal::Node(node), .. } => {
+                Err(denied(format!("node {node} is a worker; only managers may {what}")))
+            }
+            AdmittedCaller { principal: Principal::Admin | Principal::Deploy(..) | Principal::Reader, .. } => {
                 Err(denied(format!("only managers may {what}, not administrators")))
             }
-            Admitted { principal: Principal::Joiner | Principal::Task(..) | Principal::Script { .. }, .. } => {
+            AdmittedCaller { principal: Principal::Joiner | Principal::Task(..) | Principal::Script { .. }, .. } => {
                 Err(unknown_caller(format!("only managers may {what}")))
             }
         }
     }
 
-    fn check<T>(&self, request: &Request<T>) -> Result<Admitted, Status> {
+    fn check<T>(&self, request: &Request<T>) -> Result<AdmittedCaller, Status> {
         let admitted = self.callers.check(caller(request));
         if let Some(standing) = request.extensions().get::<CallerStatusHandle>() {
             // Tell the server whether the caller is accepted. A removed node still has a valid certificate, but the server must not close
@@ -224,19 +226,19 @@ fn unknown_caller(why: impl Into<String>) -> Status {
 mod tests {
     use super::*;
     use disco_model::base::ids::ClusterId;
-    use disco_pki::{Authority, Trust, new_key, public_key};
+    use disco_pki::{Authority, TlsTrust, new_key, public_key};
     use proto::wire::refusal::code_of;
 
     #[test]
     fn each_method_accepts_only_its_callers() {
         let authority = Authority::create(ClusterId(1), 1_700_000_000_000);
         let key = public_key(&new_key()).expect("the key is valid");
-        let authorizer = Authorizer::new(CallerVerifier::new(ClusterId(1), Trust::new(), 1000));
-        authorizer.learn(Arc::new(Access {
+        let authorizer = Authorizer::new(CallerVerifier::new(ClusterId(1), TlsTrust::new(), 1000));
+        authorizer.learn(Arc::new(AllowedCallers {
             nodes: vec![(NodeId(1), key.clone(), true), (NodeId(2), key.clone(), false)],
             removed: vec![NodeId(3)],
             leader: None,
-            ..Access::default()
+            ..AllowedCallers::default()
         }));
         let from = |node: Option<u64>, uid| {
             let certificate = node.map(|id| Arc::from(authority.sign_node(NodeId(id), &key, 1).expect("32 bytes")));

@@ -8,18 +8,18 @@ use super::{
     authorizer::denied,
     tasks::{exec, logs::Replies},
 };
-use crate::drivers::images::Login;
+use crate::drivers::images::RegistryLogin;
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::{
     base::codec,
     projects::{
         builds::{BuildOrder, GIVES, service_name},
-        permissions::{Permission, Rights},
-        project::Project,
+        permissions::{Permission, Permissions},
+        project::ProjectName,
         secret::REGISTRY,
     },
-    query::{Answer, Principal, Query, Request, View},
+    query::{Answer, Principal, Query, QueryResult, Request},
     services::image::owner,
 };
 use futures_lite::{StreamExt, stream};
@@ -64,7 +64,7 @@ impl Build {
         match principal {
             _ if owner(name).as_ref() != Some(&order.project) => Err(refuse("invalid", "a build makes an image of its own project")),
             Principal::Admin => Ok(order),
-            Principal::Deploy(_, rights) if rights.is_none_or(Rights::may_build) => Ok(BuildOrder { options: None, ..order }),
+            Principal::Deploy(_, rights) if rights.is_none_or(Permissions::may_build) => Ok(BuildOrder { options: None, ..order }),
             _ => Err(denied(Permission::Builds.missing(GIVES))),
         }
     }
@@ -123,7 +123,7 @@ impl Build {
     }
 
     /// The next piece of the archive.
-    async fn next(&self, outputs: &mut exec::Outputs) -> Result<Option<Vec<u8>>, Status> {
+    async fn next(&self, outputs: &mut exec::ExecReplies) -> Result<Option<Vec<u8>>, Status> {
         loop {
             let Some(next) = with_timeout(SILENCE, outputs.next()).await else {
                 let status = self.api.leaders_status(Principal::Admin).await;
@@ -176,14 +176,14 @@ pub(super) async fn write(api: &Api, op: Op) -> Result<u64, Status> {
 }
 
 /// The registry logins that the project's services would use.
-async fn logins(api: &Api, project: &Project) -> Result<Vec<(String, Login)>, Status> {
+async fn logins(api: &Api, project: &ProjectName) -> Result<Vec<(String, RegistryLogin)>, Status> {
     let mut logins = Vec::new();
-    for holder in [&Project::FIRST, project] {
+    for holder in [&ProjectName::FIRST, project] {
         let read = Request::Read { stale: true, query: Query::Secrets(holder.clone()) };
-        let Answer::Read { view: View::Secrets(secrets), .. } = api.replica.ask(Principal::Admin, read).await else { continue };
+        let Answer::Read { view: QueryResult::Secrets(secrets), .. } = api.replica.ask(Principal::Admin, read).await else { continue };
         for host in secrets.iter().filter_map(|secret| secret.name.strip_prefix(REGISTRY)) {
             let login = api.replica.registry_login(project, host).await.map_err(into_status)?;
-            logins.extend(login.as_ref().and_then(Login::of).map(|login| (host.to_owned(), login)));
+            logins.extend(login.as_ref().and_then(RegistryLogin::of).map(|login| (host.to_owned(), login)));
         }
     }
     Ok(logins)

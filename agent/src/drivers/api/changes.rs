@@ -8,9 +8,9 @@ pub(crate) const WATCHERS_MAX: usize = 32;
 
 /// The list of watchers. All clones share the same list.
 #[derive(Clone, Default)]
-pub struct Changes(Arc<Mutex<Vec<Sender<()>>>>);
+pub struct StateWatchers(Arc<Mutex<Vec<Sender<()>>>>);
 
-impl Changes {
+impl StateWatchers {
     /// Wakes all watchers. Called after each change of the replicated state.
     pub fn notify(&self) {
         self.watchers().retain(|watcher| !watcher.is_closed() && (watcher.try_send(()).is_ok() || watcher.is_full()));
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn the_number_of_watchers_is_limited_until_some_leave() {
-        let changes = Changes::default();
+        let changes = StateWatchers::default();
         let mut watching: Vec<_> = (0..WATCHERS_MAX).map(|_| changes.subscribe().expect("the list has space")).collect();
         assert!(changes.subscribe().is_none());
         watching.pop();
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn changes_in_a_row_wake_a_watcher_once() {
-        let changes = Changes::default();
+        let changes = StateWatchers::default();
         let woken = changes.subscribe().expect("the list has space");
         changes.notify();
         changes.notify();

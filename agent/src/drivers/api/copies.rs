@@ -12,7 +12,7 @@ use crate::drivers::{
     copies::{
         bucket::BucketFiles,
         keeper,
-        keeper::{NodeFiles, Store},
+        keeper::{NodeFiles, RepositoryStore},
     },
     runtime::exec::VolumeConnection,
 };
@@ -23,7 +23,7 @@ use disco_model::{
     query::{Answer, Principal, Request},
     services::runner::{VolumeAnswer, VolumeWork},
     volumes::{
-        copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord},
+        copies::{BucketAccess, CopyOrder, CopyOutcome, CopyRecord, RepositoryAccess},
         copy_progress::CopyProgress,
     },
 };
@@ -41,10 +41,10 @@ use std::{
 use tonic::Status;
 
 /// The answers to a request about a volume.
-pub type Outputs = Replies<v1::VolumeOutput>;
+pub type VolumeReplies = Replies<v1::VolumeOutput>;
 /// The messages that follow the first message of a request. For an import, they are the pieces of an archive, followed by `end`. For a
 /// copy, they are the messages that the leader forwards from the other side.
-pub(super) type Pieces = Receiver<v1::VolumeInput>;
+pub(super) type RequestStream = Receiver<v1::VolumeInput>;
 
 /// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that keeps the copies. `PRUNE` is like `KEEP`, but
 /// lets files be deleted.
@@ -80,7 +80,7 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) -> smol::Task<()> {
 ///
 /// # Errors
 /// The runner does not answer.
-pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
+pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Result<VolumeReplies, Status> {
     if ask.work == COPY {
         return copy(api, ask, pieces).await.map(with_signs);
     }
@@ -89,7 +89,7 @@ pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> 
 }
 
 /// Adds an empty keepalive message whenever the stream has been idle for `SIGN_EVERY`.
-fn with_signs(outputs: Outputs) -> Outputs {
+fn with_signs(outputs: VolumeReplies) -> VolumeReplies {
     let sign = async_io::Timer::after(SIGN_EVERY);
     Box::pin(stream::unfold((outputs, sign), |(mut outputs, mut sign)| async move {
         let silent = async {
@@ -111,7 +111,7 @@ pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Statu
     let Answer::CopiesSecret(secret) = answer else { return Err(into_status(answer)) };
     let secret = secret.and_then(|secret| secret.as_bytes().try_into().ok());
     let secret = secret.ok_or_else(|| refuse("not_found", format!("there are no copies with the number {repository}")))?;
-    Ok(disco_copies::Secret(secret).password())
+    Ok(disco_copies::RepositorySecret(secret).password())
 }
 
 /// Deletes a repository that is stored on this node.
@@ -143,7 +143,7 @@ fn output(piece: Vec<u8>) -> v1::VolumeOutput {
 }
 
 /// Serves requests for the files of a repository.
-fn keep(api: &Api, mut files: Box<dyn Store + Send>, prunes: bool, pieces: Pieces) -> Outputs {
+fn keep(api: &Api, mut files: Box<dyn RepositoryStore + Send>, prunes: bool, pieces: RequestStream) -> VolumeReplies {
     let (asks, asked) = async_channel::bounded(AHEAD);
     let (answers, answered) = async_channel::bounded(AHEAD);
     let pass = async move {
@@ -160,13 +160,13 @@ fn keep(api: &Api, mut files: Box<dyn Store + Send>, prunes: bool, pieces: Piece
 }
 
 /// Starts the process that copies or fills a volume, and forwards the messages to and from that process.
-async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
+async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: RequestStream) -> Result<VolumeReplies, Status> {
     let broken =
         |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
     Ok(talk_to_child(api, api.runner.volume(ask.name, ask.number, VolumeWork::Copy, None).await.map_err(broken)?, pieces))
 }
 
-pub(super) fn talk_to_child(api: &Api, child: VolumeConnection, pieces: Pieces) -> Outputs {
+pub(super) fn talk_to_child(api: &Api, child: VolumeConnection, pieces: RequestStream) -> VolumeReplies {
     let child = Arc::new(child);
     let writer = child.clone();
     let pass = async move {
@@ -194,16 +194,16 @@ pub(super) fn talk_to_child(api: &Api, child: VolumeConnection, pieces: Pieces) 
 }
 
 /// One side of a copy, as the leader sees it: the node with the volume, or the node or bucket with the repository.
-pub(super) struct Side {
+pub(super) struct CopyEndpoint {
     /// The name of this side in error messages.
     what: &'static str,
     input: Sender<v1::VolumeInput>,
-    outputs: Outputs,
+    outputs: VolumeReplies,
     heard: Instant,
 }
 
-impl Side {
-    async fn open(api: &Arc<Api>, (node, address): &(NodeId, String), ask: v1::VolumeAsk) -> Result<Side, Status> {
+impl CopyEndpoint {
+    async fn open(api: &Arc<Api>, (node, address): &(NodeId, String), ask: v1::VolumeAsk) -> Result<CopyEndpoint, Status> {
         let what = if ask.work == COPY { "the node of the volume" } else { "the node that keeps the copies" };
         let (input, pieces) = async_channel::bounded(AHEAD);
         let outputs = if *node == api.node {
@@ -212,22 +212,24 @@ impl Side {
             let input = stream::once(v1::VolumeInput { input: Some(In::Ask(ask)) }).chain(pieces);
             Box::pin(api.peers.volume_stream(*node, address, input).await?)
         };
-        Ok(Side { what, input, outputs, heard: Instant::now() })
+        Ok(CopyEndpoint { what, input, outputs, heard: Instant::now() })
     }
 
     /// A side in this process.
-    pub(super) fn new(what: &'static str, serve: impl FnOnce(Pieces) -> Outputs) -> Side {
+    pub(super) fn new(what: &'static str, serve: impl FnOnce(RequestStream) -> VolumeReplies) -> CopyEndpoint {
         let (input, pieces) = async_channel::bounded(AHEAD);
-        Side { what, input, outputs: with_signs(serve(pieces)), heard: Instant::now() }
+        CopyEndpoint { what, input, outputs: with_signs(serve(pieces)), heard: Instant::now() }
     }
 
     /// `work`: `KEEP` or `PRUNE`.
-    pub(super) async fn of_keeper(api: &Arc<Api>, access: &Access, number: u64, work: &str) -> Result<Side, Status> {
+    pub(super) async fn of_keeper(api: &Arc<Api>, access: &RepositoryAccess, number: u64, work: &str) -> Result<CopyEndpoint, Status> {
         match access {
-            Access::Node(node) => Side::open(api, node, v1::VolumeAsk { number, work: work.into(), ..Default::default() }).await,
-            Access::Bucket(access) => {
+            RepositoryAccess::Node(node) => {
+                CopyEndpoint::open(api, node, v1::VolumeAsk { number, work: work.into(), ..Default::default() }).await
+            }
+            RepositoryAccess::Bucket(access) => {
                 let files = BucketFiles::new(access, api.copies.clone()).map_err(|error| refuse("invalid", error.to_string()))?;
-                Ok(Side::new("the bucket", |pieces| keep(api, Box::new(files), work == PRUNE, pieces)))
+                Ok(CopyEndpoint::new("the bucket", |pieces| keep(api, Box::new(files), work == PRUNE, pieces)))
             }
         }
     }
@@ -287,9 +289,9 @@ async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
 
 async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Status> {
     prepare(api, order).await?;
-    let keeper = Side::of_keeper(api, &order.keeper, order.repository, KEEP).await?;
+    let keeper = CopyEndpoint::of_keeper(api, &order.keeper, order.repository, KEEP).await?;
     let ask = v1::VolumeAsk { name: order.name.clone(), number: order.volume, work: COPY.into(), ..Default::default() };
-    let mut holder = Side::open(api, &order.holder, ask).await?;
+    let mut holder = CopyEndpoint::open(api, &order.holder, ask).await?;
     holder.send(codec::encode(&ChildOrder::of(order))).await?;
     let advance = |progress| api.replica.report(Input::CopyAdvanced { volume: order.step.map_or(order.volume, |(new, _)| new), progress });
     Ok(match (relay(holder, keeper, order.rate, advance).await?, order.fill_from.is_some()) {
@@ -306,8 +308,8 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
 
 /// Passes the requests of `holder`'s process to the keeper, and the answers back, until the process has an outcome.
 pub(super) async fn relay(
-    mut holder: Side,
-    mut keeper: Side,
+    mut holder: CopyEndpoint,
+    mut keeper: CopyEndpoint,
     rate: Option<u64>,
     advance: impl Fn(CopyProgress),
 ) -> Result<CopyOutcome, Status> {

@@ -1,9 +1,9 @@
 //! Implements the lookup for `disco service update`: finds the newest image for the image name that a service uses.
 
 use super::Api;
-use crate::drivers::images::Login;
+use crate::drivers::images::RegistryLogin;
 use disco_model::{
-    projects::project::Project,
+    projects::project::ProjectName,
     query::Principal,
     services::{
         container::Image,
@@ -24,8 +24,8 @@ pub(super) async fn newest_image(api: &Api, principal: Principal, service: &str)
     }
     let status = api.leaders_status(principal).await?;
     let known = status.services.iter().find(|known| known.name == service);
-    let known =
-        known.ok_or_else(|| proto::wire::refusal::because(&disco_model::refusal::Reason::NoService { service: service.to_owned() }))?;
+    let known = known
+        .ok_or_else(|| proto::wire::refusal::because(&disco_model::refusal::RefusalReason::NoService { service: service.to_owned() }))?;
     let name = &known.image_name;
     if name.is_empty() {
         return Err(invalid("service", service));
@@ -37,8 +37,8 @@ pub(super) async fn newest_image(api: &Api, principal: Principal, service: &str)
         Some(image) => image.digest.clone(),
         None => {
             let image = Image { name: name.clone(), digest: None };
-            let login = api.replica.registry_login(&Project::of(service), image.registry()).await.ok().flatten();
-            let found = api.images.resolve(name, login.as_ref().and_then(Login::of)).await;
+            let login = api.replica.registry_login(&ProjectName::of(service), image.registry()).await.ok().flatten();
+            let found = api.images.resolve(name, login.as_ref().and_then(RegistryLogin::of)).await;
             found.map_err(|why| refuse("unresolved", why))?.to_string()
         }
     };

@@ -3,7 +3,7 @@
 //! A worker knows only the managers, so it always asks a manager for an image. If the manager lacks the image, the manager fetches it from
 //! another node and forwards it to the worker.
 
-use super::{Api, artifact::Sending, tasks::logs::Replies};
+use super::{Api, artifact::ArtifactStream, tasks::logs::Replies};
 use crate::drivers::{
     artifacts,
     images::{Blob, Neighbours},
@@ -68,7 +68,7 @@ pub(super) async fn file(api: &Api, asked: v1::ImageFileRequest) -> Result<Repli
     };
     // Limit the stream's duration, so that a caller that stops reading does not block other callers. If the time runs out, the caller asks
     // again for the rest of the file.
-    let sending = Sending::begin(api.peers.spawner(), chunks, place, Duration::from_millis(ARTIFACT_FETCH_MS_MAX));
+    let sending = ArtifactStream::begin(api.peers.spawner(), chunks, place, Duration::from_millis(ARTIFACT_FETCH_MS_MAX));
     Ok(Box::pin(sending.map(|chunk| match chunk {
         Ok(chunk) => Ok(v1::FilePiece { data: chunk.to_vec() }),
         Err(error) => Err(refuse("unavailable", format!("the file cannot be read: {error}"))),

@@ -31,7 +31,7 @@ pub(crate) use tasks::key_sockets::KeySockets;
 use self::{
     activity::Activity,
     authorizer::Authorizer,
-    changes::Changes,
+    changes::StateWatchers,
     services::{disco, join, peer},
     throttle::Throttle,
 };
@@ -48,8 +48,8 @@ use disco_model::base::{
     ids::NodeId,
     limits::{ARTIFACT_FETCHES_MAX, IMAGE_FILES_SENT_MAX, TUNNELS_MAX},
 };
-use disco_net::{ingress::Ingress, links::Links, renewal::Residents};
-use disco_pki::{CallerVerifier, PkiError, Trust};
+use disco_net::{ingress::Ingress, links::Links, renewal::ResidentProcesses};
+use disco_pki::{CallerVerifier, PkiError, TlsTrust};
 use disco_runner::task_logs::Logs;
 use proto::{Routes, ServerLimits, wire::refusal::refuse};
 use smol::lock::Mutex;
@@ -62,8 +62,8 @@ pub struct Api {
     pub replica: ReplicaHandle,
     pub peers: Peers,
     pub authorizer: Authorizer,
-    pub trust: Arc<Trust>,
-    pub changes: Changes,
+    pub trust: Arc<TlsTrust>,
+    pub changes: StateWatchers,
     pub activity: Activity,
     pub(crate) last_orders: services::health::LastOrders,
     /// Logs of this node's tasks.
@@ -107,7 +107,7 @@ impl Api {
         node: NodeId,
         replica: ReplicaHandle,
         peers: Peers,
-        trust: Arc<Trust>,
+        trust: Arc<TlsTrust>,
         callers: CallerVerifier,
         drivers: Drivers,
     ) -> Arc<Api> {
@@ -118,13 +118,13 @@ impl Api {
             peers,
             authorizer: Authorizer::new(callers),
             trust,
-            changes: Changes::default(),
+            changes: StateWatchers::default(),
             activity: Activity::default(),
             last_orders: Default::default(),
             logs,
             runner,
             images,
-            renewals: Arc::new(Renewals::new(Residents::new(links.clone(), ingress.clone()))),
+            renewals: Arc::new(Renewals::new(ResidentProcesses::new(links.clone(), ingress.clone()))),
             links,
             ingress,
             docker,

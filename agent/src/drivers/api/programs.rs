@@ -4,13 +4,13 @@
 //! trial, the node runs the new program, but can still return to the previous one. `disco upgrade` either confirms or aborts each trial.
 //! The manager sends the program to each node that does not have it.
 
-use super::{Api, activity::Work};
+use super::{Api, activity::ActivityKind};
 use crate::{VERSION, drivers::programs::ProgramStore};
 use disco_model::{
     base::{ids::NodeId, limits::PROGRAM_BYTES_MAX},
     io::Input,
-    query::{Answer, MemberView, Principal, Query, Request as Ask, StatusView, View},
-    services::runner::{OldProcess, WhyOld},
+    query::{Answer, MemberView, Principal, Query, QueryResult, Request as Ask, StatusView},
+    services::runner::{OldProcess, OldProcessCause},
 };
 use disco_os::{digest::Digest, helpers};
 use futures_lite::future::or;
@@ -49,7 +49,7 @@ impl Api {
         }
         let _one_at_a_time =
             self.snapshots.try_lock().ok_or_else(|| refuse("busy", "this node is already receiving a program or a snapshot"))?;
-        self.activity.note(Work::Asked);
+        self.activity.note(ActivityKind::Asked);
         let (sender, received) = async_channel::bounded(AHEAD);
         let (programs, total) = (self.programs.clone(), first.total);
         let taken = helpers::unblock(move || programs.take(&digest, total, &received));
@@ -195,8 +195,8 @@ impl Api {
         let (checked_index, checked_digest) = member.checked.unwrap_or_default();
         let (old, runner) = (self.renewals.old(), self.runner.program_of_service().await.unwrap_or_default());
         let is_next = |old: &OldProcess| match old.why {
-            WhyOld::NeedsRoot | WhyOld::FollowsRunner => runner == own.as_str(),
-            _ => old.why == WhyOld::Pending,
+            OldProcessCause::NeedsRoot | OldProcessCause::FollowsRunner => runner == own.as_str(),
+            _ => old.why == OldProcessCause::Pending,
         };
         Ok(v1::ProgramReply {
             is_renewing: Some(old.as_ref().is_none_or(|old| old.iter().any(is_next))),
@@ -218,7 +218,7 @@ impl Api {
 
     pub(super) async fn own_status(&self) -> Result<Box<StatusView>, Status> {
         match self.replica.ask(Principal::Admin, Ask::Read { stale: true, query: Query::Facts }).await {
-            Answer::Read { view: View::Status(status), .. } => Ok(status),
+            Answer::Read { view: QueryResult::Status(status), .. } => Ok(status),
             Answer::Read { .. } => Err(wrong_reply()),
             other => Err(into_status(other)),
         }
@@ -226,7 +226,7 @@ impl Api {
 
     async fn member(&self) -> Result<MemberView, Status> {
         match self.replica.ask(Principal::Admin, Ask::Read { stale: true, query: Query::Member }).await {
-            Answer::Read { view: View::Member(member), .. } => Ok(member),
+            Answer::Read { view: QueryResult::Member(member), .. } => Ok(member),
             Answer::Read { .. } => Err(wrong_reply()),
             other => Err(into_status(other)),
         }

@@ -2,7 +2,7 @@
 
 use super::{
     Api,
-    copies::{self, Outputs, PRUNE, Side},
+    copies::{self, CopyEndpoint, PRUNE, VolumeReplies},
 };
 use disco_model::{
     base::codec,
@@ -43,9 +43,10 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
 }
 
 async fn connect(api: &Arc<Api>, order: &PruneOrder) -> Result<CopyOutcome, Status> {
-    let keeper = Side::of_keeper(api, &order.keeper, order.repository, PRUNE).await?;
+    let keeper = CopyEndpoint::of_keeper(api, &order.keeper, order.repository, PRUNE).await?;
     let stream = start().await.map_err(|error| refuse("unavailable", format!("cannot start the process that prunes: {error}")))?;
-    let mut child = Side::new("the process that prunes", |pieces| -> Outputs { copies::talk_to_child(api, stream.into(), pieces) });
+    let mut child =
+        CopyEndpoint::new("the process that prunes", |pieces| -> VolumeReplies { copies::talk_to_child(api, stream.into(), pieces) });
     child.send(codec::encode(&(&order.secret, &order.retention))).await?;
     copies::relay(child, keeper, None, |_| {}).await
 }

@@ -5,7 +5,7 @@
 //! sources share one additional bucket. The limits exist only to reduce load. They are not needed for security, because a join token has at
 //! least 128 random bits and cannot be guessed.
 
-use proto::{Caller, Source};
+use proto::{Caller, SourceNetwork};
 use std::{
     net::SocketAddr,
     sync::Mutex,
@@ -32,7 +32,7 @@ pub(super) struct Throttle {
 #[derive(Default)]
 struct Buckets {
     guesses: Option<Bucket>,
-    sources: Vec<(Option<Source>, Bucket)>,
+    sources: Vec<(Option<SourceNetwork>, Bucket)>,
 }
 
 /// A token bucket for rate limiting. Its capacity is one second's worth of requests, and it refills at a constant rate.
@@ -69,7 +69,7 @@ impl Default for Throttle {
 
 impl Throttle {
     /// Whether the rate limit of this source allows another token check now.
-    pub(super) fn may_check(&self, source: Option<Source>, now: Instant) -> bool {
+    pub(super) fn may_check(&self, source: Option<SourceNetwork>, now: Instant) -> bool {
         let sources = &mut self.buckets.lock().expect("no code that holds this lock can panic").sources;
         bucket_of(sources, source, now).try_take(CHECKS_PER_SECOND, now)
     }
@@ -83,7 +83,7 @@ impl Throttle {
 
 /// Returns the bucket of a source, and creates it if necessary. If the list is full, the new source replaces the source that has been idle
 /// longest.
-fn bucket_of(sources: &mut Vec<(Option<Source>, Bucket)>, source: Option<Source>, now: Instant) -> &mut Bucket {
+fn bucket_of(sources: &mut Vec<(Option<SourceNetwork>, Bucket)>, source: Option<SourceNetwork>, now: Instant) -> &mut Bucket {
     let place = sources.iter().position(|(known, _)| *known == source).unwrap_or_else(|| {
         let fresh = (source, Bucket::full(CHECKS_PER_SECOND, now));
         if sources.len() < SOURCES_MAX {
@@ -98,9 +98,9 @@ fn bucket_of(sources: &mut Vec<(Option<Source>, Bucket)>, source: Option<Source>
 }
 
 /// The network source of a request; `None` if it came over the socket file.
-pub(super) fn source_of(extensions: &http::Extensions) -> Option<Source> {
+pub(super) fn source_of(extensions: &http::Extensions) -> Option<SourceNetwork> {
     let address: SocketAddr = extensions.get::<Caller>()?.address.parse().ok()?;
-    Some(Source::of(address.ip()))
+    Some(SourceNetwork::of(address.ip()))
 }
 
 #[cfg(test)]
@@ -108,8 +108,8 @@ mod tests {
     use super::*;
     use std::net::IpAddr;
 
-    fn source(n: u8) -> Option<Source> {
-        Some(Source::of(IpAddr::from([10, 0, 0, n])))
+    fn source(n: u8) -> Option<SourceNetwork> {
+        Some(SourceNetwork::of(IpAddr::from([10, 0, 0, n])))
     }
 
     #[test]

@@ -5,16 +5,16 @@
 //! use yet. When all data has arrived, the manager makes the volume available under its name. If the manager or the node stops during the
 //! import, the cluster deletes the partial data.
 
-pub use super::copies::Outputs;
+pub use super::copies::VolumeReplies;
 
 use super::{
     Api,
-    copies::{self, Pieces},
+    copies::{self, RequestStream},
 };
 use disco_model::{
     base::{codec, ids::NodeId},
     cluster::node::NodeState,
-    io::{Input, Provided},
+    io::{Input, ProviderResult},
     query::Principal,
     services::runner::{VolumeAnswer, VolumeData, VolumeWork},
     volumes::disk::{DiskAnswer, DiskChange, DiskOrder, DiskStep},
@@ -51,7 +51,7 @@ const DISK_WAIT_S: u32 = 180;
 ///
 /// # Errors
 /// There is no such volume, or its node cannot be reached. Errors of an import end the stream.
-pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::VolumeInput>) -> Result<Outputs, Status> {
+pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::VolumeInput>) -> Result<VolumeReplies, Status> {
     let ask = ask_of(&mut input).await?;
     match ask.work.as_str() {
         LOOK => {
@@ -93,7 +93,7 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
 ///
 /// # Errors
 /// The runner refuses, or does not answer.
-pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) -> Result<Outputs, Status> {
+pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) -> Result<VolumeReplies, Status> {
     let ask = ask_of(&mut input).await?;
     let pieces = pass_on(api, input);
     if [copies::COPY, copies::KEEP, copies::PRUNE].contains(&ask.work.as_str()) {
@@ -119,7 +119,7 @@ pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String
     spawner.0.spawn(work).detach();
 }
 
-/// Tells a node to open or close a disk. Reports the result to the replica as `Provided { id }`.
+/// Tells a node to open or close a disk. Reports the result to the replica as `ProviderResult { id }`.
 pub(crate) fn order_disk(api: &Arc<Api>, id: u64, to: (NodeId, String), order: DiskOrder) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
@@ -128,8 +128,8 @@ pub(crate) fn order_disk(api: &Arc<Api>, id: u64, to: (NodeId, String), order: D
         let disk = Some(v1::DiskOrder { id: disk, turn, opens, may_format });
         let ask = v1::VolumeAsk { name, number, work: DISK.into(), disk, ..Default::default() };
         let outcome = match on_node(api.clone(), to, ask, nothing()).await {
-            Ok(_) => Provided::Disk(DiskAnswer::Changed(if opens { DiskChange::Opened } else { DiskChange::Closed })),
-            Err(status) => Provided::Failed { why: status.message().to_owned(), final_: false },
+            Ok(_) => ProviderResult::Disk(DiskAnswer::Changed(if opens { DiskChange::Opened } else { DiskChange::Closed })),
+            Err(status) => ProviderResult::Failed { why: status.message().to_owned(), final_: false },
         };
         api.replica.report(Input::Provided { id, outcome });
     };
@@ -144,7 +144,7 @@ async fn ask_of(input: &mut Streaming<v1::VolumeInput>) -> Result<v1::VolumeAsk,
 }
 
 /// Forwards the remaining messages of `input` into a channel, and returns the channel's receiver.
-fn pass_on(api: &Api, mut input: Streaming<v1::VolumeInput>) -> Pieces {
+fn pass_on(api: &Api, mut input: Streaming<v1::VolumeInput>) -> RequestStream {
     let (sender, pieces) = async_channel::bounded(AHEAD);
     let pass = async move {
         while let Some(Ok(piece)) = input.next().await {
@@ -158,7 +158,7 @@ fn pass_on(api: &Api, mut input: Streaming<v1::VolumeInput>) -> Pieces {
 }
 
 /// An empty, closed channel, for a request without further messages.
-fn nothing() -> Pieces {
+fn nothing() -> RequestStream {
     async_channel::bounded(1).1
 }
 
@@ -172,7 +172,7 @@ fn place_of(status: &v1::Status, node: &str) -> Result<(NodeId, String), Status>
     Ok((from_proto::node_id(&found.id)?, found.address.clone()))
 }
 
-fn on_node(api: Arc<Api>, (node, address): (NodeId, String), ask: v1::VolumeAsk, pieces: Pieces) -> Answer {
+fn on_node(api: Arc<Api>, (node, address): (NodeId, String), ask: v1::VolumeAsk, pieces: RequestStream) -> Answer {
     if node == api.node {
         return of_runner(api, ask, pieces);
     }
@@ -185,7 +185,7 @@ fn on_node(api: Arc<Api>, (node, address): (NodeId, String), ask: v1::VolumeAsk,
     })
 }
 
-fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Answer {
+fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer {
     Box::pin(async move {
         if ask.work == DELETE && ask.name.is_empty() {
             let deleted = copies::delete(&api, ask.number).await;
@@ -243,7 +243,7 @@ fn refused(answer: VolumeAnswer) -> Status {
     }
 }
 
-async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces: Pieces) -> Result<v1::VolumeData, Status> {
+async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces: RequestStream) -> Result<v1::VolumeData, Status> {
     let import = u64::from_be_bytes(disco_pki::random_bytes());
     let status = api.leaders_status(principal.clone()).await?;
     let (node, address) = if ask.node.is_empty() { roomiest(&status)? } else { place_of(&status, &ask.node)? };

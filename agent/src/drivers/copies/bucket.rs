@@ -4,8 +4,8 @@
 //! hijacked worker with the bucket's key could delete the backups of all volumes. The leader keeps each file on its own disk until S3 has
 //! stored it, so that a failed upload can be repeated.
 
-use super::keeper::Store;
-use disco_copies::{GET_BYTES_MAX, Place, is_name};
+use super::keeper::RepositoryStore;
+use disco_copies::{GET_BYTES_MAX, RepositoryStorage, is_name};
 use disco_model::volumes::copies::BucketAccess;
 use ring::digest::{Context, SHA256};
 use sigv4_ec2::{Client, Credentials, S3};
@@ -112,7 +112,7 @@ fn too_many() -> io::Error {
     io::Error::other("the bucket lists too many files")
 }
 
-impl Store for BucketFiles {
+impl RepositoryStore for BucketFiles {
     /// `config` is the only file that needs protection against overwriting. Every other file is named after the digest of its content, so
     /// `put` cannot change it.
     fn protects(&mut self, name: &str) -> io::Result<bool> {
@@ -128,7 +128,7 @@ impl Store for BucketFiles {
     }
 }
 
-impl Place for BucketFiles {
+impl RepositoryStorage for BucketFiles {
     fn put(&mut self, name: &str, _length: u64, content: &mut dyn Read) -> io::Result<()> {
         let key = self.key(name)?;
         let (file, digest) = self.spooled(content)?;

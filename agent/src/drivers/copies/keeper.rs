@@ -1,12 +1,12 @@
 //! Stores backup repositories on this node, each in the folder `copies/NUMBER` of the data dir. The files are encrypted, and this node does
 //! not need the key to store them.
 
-use crate::drivers::disk_space::Room;
+use crate::drivers::disk_space::SpaceRequests;
 use async_channel::{Receiver, Sender};
-use disco_copies::{Folder, GET_BYTES_MAX, Place, is_name};
+use disco_copies::{FolderStorage, GET_BYTES_MAX, RepositoryStorage, is_name};
 use disco_model::base::codec;
 use disco_os::free_space;
-use disco_runner::copies::message::{FileAnswer, FileAsk, FromChild, NAMES_MAX, PIECE_BYTES};
+use disco_runner::copies::message::{FileAnswer, FileRequest, FromChild, NAMES_MAX, PIECE_BYTES};
 use std::{
     fs::{DirBuilder, File},
     io::{self, ErrorKind, Read},
@@ -21,7 +21,7 @@ pub(crate) fn folder_of(copies: &Path, repository: u64) -> PathBuf {
 }
 
 /// The storage that holds the files of a repository: a local folder or a bucket.
-pub(crate) trait Store: Place {
+pub(crate) trait RepositoryStore: RepositoryStorage {
     /// Whether to skip `put` for this file. That is necessary if the file exists and `put` could change its content.
     ///
     /// # Errors
@@ -48,14 +48,14 @@ pub(crate) trait Store: Place {
 
 /// A repository on this node.
 pub(crate) struct NodeFiles {
-    folder: Folder,
-    room: Arc<Room>,
+    folder: FolderStorage,
+    room: Arc<SpaceRequests>,
     written: u64,
 }
 
 impl NodeFiles {
-    pub(crate) fn new(folder: PathBuf, room: Arc<Room>) -> NodeFiles {
-        NodeFiles { folder: Folder(folder), room, written: 0 }
+    pub(crate) fn new(folder: PathBuf, room: Arc<SpaceRequests>) -> NodeFiles {
+        NodeFiles { folder: FolderStorage(folder), room, written: 0 }
     }
 
     fn open(&self) -> io::Result<File> {
@@ -69,7 +69,7 @@ impl NodeFiles {
     }
 }
 
-impl Place for NodeFiles {
+impl RepositoryStorage for NodeFiles {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
         self.written += length;
         self.folder.put(name, length, content)
@@ -88,7 +88,7 @@ impl Place for NodeFiles {
     }
 }
 
-impl Store for NodeFiles {
+impl RepositoryStore for NodeFiles {
     fn protects(&mut self, name: &str) -> io::Result<bool> {
         Ok(is_name(name) && self.folder.0.join(name).exists())
     }
@@ -115,7 +115,7 @@ impl Store for NodeFiles {
 }
 
 /// Answers the requests of a copying process until `asks` is closed. This function blocks, so it needs a thread of its own.
-pub(crate) fn serve(files: &mut dyn Store, prunes: bool, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
+pub(crate) fn serve(files: &mut dyn RepositoryStore, prunes: bool, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
     let lock = files.lock(prunes);
     while let Ok(ask) = asks.recv_blocking() {
         let answered = match codec::decode::<FromChild>(&ask) {
@@ -138,9 +138,15 @@ pub(crate) fn serve(files: &mut dyn Store, prunes: bool, asks: &Receiver<Vec<u8>
     }
 }
 
-fn answer(files: &mut dyn Store, prunes: bool, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) -> io::Result<()> {
+fn answer(
+    files: &mut dyn RepositoryStore,
+    prunes: bool,
+    ask: FileRequest,
+    asks: &Receiver<Vec<u8>>,
+    answers: &Sender<Vec<u8>>,
+) -> io::Result<()> {
     match ask {
-        FileAsk::Put { name, length } => {
+        FileRequest::Put { name, length } => {
             let mut content = Content { asks, left: length, piece: Vec::new(), read: 0 };
             // The list of a large folder is one blob, so a pack may be as long as its offsets allow. Other files are read in one piece.
             let length_max = if name.starts_with("data/") { u32::MAX.into() } else { GET_BYTES_MAX };
@@ -155,19 +161,19 @@ fn answer(files: &mut dyn Store, prunes: bool, ask: FileAsk, asks: &Receiver<Vec
             let rest = io::copy(&mut content, &mut io::sink());
             stored.and(rest.map(drop))
         }
-        FileAsk::Get { name, from, length } => {
+        FileRequest::Get { name, from, length } => {
             // A `length` of 0 means: read to the end of the file.
             let bytes = files.get(&name, from, if length == 0 { GET_BYTES_MAX } else { length.min(GET_BYTES_MAX) })?;
             bytes.chunks(PIECE_BYTES).try_for_each(|piece| send(answers, &FileAnswer::Data(piece.to_vec())))
         }
-        FileAsk::List(folder) => {
+        FileRequest::List(folder) => {
             let found = files.list(&folder)?;
             found.chunks(NAMES_MAX).try_for_each(|some| send(answers, &FileAnswer::Files(some.to_vec())))
         }
-        FileAsk::Delete(name) if prunes => files.delete(&name),
-        FileAsk::Delete(name) => Err(io::Error::new(ErrorKind::PermissionDenied, format!("deleting {name} is not allowed"))),
-        FileAsk::Room => send(answers, &FileAnswer::Room(files.room(prunes)?)),
-        FileAsk::Data(_) => Err(io::Error::new(ErrorKind::InvalidData, "data that belongs to no file")),
+        FileRequest::Delete(name) if prunes => files.delete(&name),
+        FileRequest::Delete(name) => Err(io::Error::new(ErrorKind::PermissionDenied, format!("deleting {name} is not allowed"))),
+        FileRequest::Room => send(answers, &FileAnswer::Room(files.room(prunes)?)),
+        FileRequest::Data(_) => Err(io::Error::new(ErrorKind::InvalidData, "data that belongs to no file")),
     }
 }
 
@@ -175,7 +181,7 @@ fn send(answers: &Sender<Vec<u8>>, answer: &FileAnswer) -> io::Result<()> {
     answers.send_blocking(codec::encode(answer)).map_err(|_| ErrorKind::BrokenPipe.into())
 }
 
-fn has_room(files: &dyn Store, prunes: bool, length: u64) -> io::Result<()> {
+fn has_room(files: &dyn RepositoryStore, prunes: bool, length: u64) -> io::Result<()> {
     if files.room(prunes)? < length {
         files.lacks_room(length);
         return Err(io::Error::new(ErrorKind::StorageFull, "the disk of the node that keeps the copies is full"));
@@ -200,7 +206,7 @@ impl Read for Content<'_> {
             }
             let next = self.asks.recv_blocking().map_err(|_| io::Error::from(ErrorKind::UnexpectedEof))?;
             self.piece = match codec::decode::<FromChild>(&next) {
-                Ok(FromChild::Ask(FileAsk::Data(piece))) if !piece.is_empty() && piece.len() as u64 <= self.left => piece,
+                Ok(FromChild::Ask(FileRequest::Data(piece))) if !piece.is_empty() && piece.len() as u64 <= self.left => piece,
                 // The sender cannot read the rest of its file, or does not follow the protocol.
                 _ => {
                     self.left = 0;
@@ -230,15 +236,15 @@ mod tests {
         let name = format!("index/{}", "ab".repeat(32));
         let data: Vec<u8> = (0..PIECE_BYTES * 2 + 7).map(|number| number as u8).collect();
         let put = |name: &str| {
-            let pieces = data.chunks(PIECE_BYTES).map(|piece| FileAsk::Data(piece.to_vec()));
-            [FileAsk::Put { name: name.into(), length: data.len() as u64 }].into_iter().chain(pieces).collect::<Vec<_>>()
+            let pieces = data.chunks(PIECE_BYTES).map(|piece| FileRequest::Data(piece.to_vec()));
+            [FileRequest::Put { name: name.into(), length: data.len() as u64 }].into_iter().chain(pieces).collect::<Vec<_>>()
         };
         let rest = [
-            FileAsk::Get { name: name.clone(), from: 5, length: 0 },
-            FileAsk::Room,
-            FileAsk::List("index".into()),
-            FileAsk::Delete(name.clone()),
-            FileAsk::Get { name: name.replace('a', "c"), from: 0, length: 1 },
+            FileRequest::Get { name: name.clone(), from: 5, length: 0 },
+            FileRequest::Room,
+            FileRequest::List("index".into()),
+            FileRequest::Delete(name.clone()),
+            FileRequest::Get { name: name.replace('a', "c"), from: 0, length: 1 },
         ];
         for ask in put("../../etc/passwd").into_iter().chain(put(&name)).chain(rest) {
             to_keeper.try_send(codec::encode(&FromChild::Ask(ask))).expect("it is unbounded");

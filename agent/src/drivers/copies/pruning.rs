@@ -3,7 +3,7 @@
 //!
 //! The leader runs it, without privileges. The node of a volume may only add files, so that a hijacked one cannot delete its copies.
 
-use disco_copies::{Error, Expired, Secret};
+use disco_copies::{Error, ExpiredSnapshots, RepositorySecret};
 use disco_model::{
     base::error_chain::with_causes,
     projects::secret::SecretValue,
@@ -13,7 +13,7 @@ use disco_os::{
     frame::blocking::{receive, send},
     syscall,
 };
-use disco_runner::copies::{files::Files, message::FromChild};
+use disco_runner::copies::{files::RemoteRepository, message::FromChild};
 use std::{
     io,
     os::{fd::AsFd, unix::net::UnixStream},
@@ -32,8 +32,9 @@ pub(crate) fn main() -> ExitCode {
     let Ok(Some((secret, Retention { up_to, held, kept }))) = receive::<(SecretValue, Retention)>(&mut stream) else {
         return ExitCode::FAILURE;
     };
-    let Ok(secret) = secret.as_bytes().try_into().map(Secret) else { return ExitCode::FAILURE };
-    let (mut files, expired) = (Files::new(stream, false), Expired { up_to: up_to.as_deref(), held: held.as_deref(), kept: &kept });
+    let Ok(secret) = secret.as_bytes().try_into().map(RepositorySecret) else { return ExitCode::FAILURE };
+    let (mut files, expired) =
+        (RemoteRepository::new(stream, false), ExpiredSnapshots { up_to: up_to.as_deref(), held: held.as_deref(), kept: &kept });
     let outcome = match disco_copies::prune(&mut files, &secret, expired, |files| files.room().unwrap_or(0)) {
         Ok(_) => CopyOutcome::Ready,
         Err(error @ Error::Damaged { .. }) => CopyOutcome::Damaged { why: with_causes(&error), is_filled: false },

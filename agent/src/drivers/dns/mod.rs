@@ -44,13 +44,13 @@ impl From<DnsError> for String {
 }
 
 /// Evaluates an expression in cluster.js, and waits until the evaluation has finished. The error is a message for the user.
-pub type Evaluate<'a> = &'a dyn Fn(String) -> Result<(), String>;
+pub type ScriptEvaluator<'a> = &'a dyn Fn(String) -> Result<(), String>;
 
 /// Sets the addresses of a public name. Blocks its thread.
 ///
 /// # Errors
 /// Why the records could not be set.
-pub fn carry_out(call: &DnsCall, evaluate: Evaluate) -> Result<(), DnsError> {
+pub fn carry_out(call: &DnsCall, evaluate: ScriptEvaluator) -> Result<(), DnsError> {
     let DnsCall { access, name, addresses } = call;
     match access.provider {
         DnsProvider::People => Err(DnsError::NoProvider),
@@ -67,7 +67,7 @@ pub fn carry_out(call: &DnsCall, evaluate: Evaluate) -> Result<(), DnsError> {
 ///
 /// # Errors
 /// Why the change failed.
-pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool, evaluate: Evaluate) -> Result<(), DnsError> {
+pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool, evaluate: ScriptEvaluator) -> Result<(), DnsError> {
     match access.provider {
         DnsProvider::People => Err(DnsError::NoProvider),
         DnsProvider::Route53 => route53::set_text(access, name, text, is_wanted),

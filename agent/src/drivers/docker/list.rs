@@ -1,6 +1,6 @@
 //! Reads Docker's answer to `GET /containers/json`. Commands, labels and mounts are skipped: they may have secrets.
 
-use disco_model::services::docker::{ContainerAddress, ContainerSeen, EXPOSED_PORTS_MAX, Presence};
+use disco_model::services::docker::{ContainerAddress, ContainerObservation, ContainerPresence, EXPOSED_PORTS_MAX};
 use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -107,13 +107,13 @@ impl Listed {
 }
 
 impl Container {
-    pub(super) fn seen(&self) -> ContainerSeen {
+    pub(super) fn seen(&self) -> ContainerObservation {
         let presence = match self.address {
-            Some(_) => Presence::Running,
-            None if runs(&self.state) => Presence::WithoutAddress,
-            None => Presence::Stopped,
+            Some(_) => ContainerPresence::Running,
+            None if runs(&self.state) => ContainerPresence::WithoutAddress,
+            None => ContainerPresence::Stopped,
         };
         let tcp = self.ports.iter().filter(|port| port.r#type == "tcp");
-        ContainerSeen { presence, ports: tcp.map(|port| port.private_port).take(EXPOSED_PORTS_MAX).collect() }
+        ContainerObservation { presence, ports: tcp.map(|port| port.private_port).take(EXPOSED_PORTS_MAX).collect() }
     }
 }

@@ -13,7 +13,7 @@ use disco_model::{
     io::Input,
     network::link::LinkTable,
     services::{
-        docker::{DockerQuery, DockerSeen},
+        docker::{DockerObservation, DockerQuery},
         runner::{LinkAnswer, Request},
     },
 };
@@ -47,11 +47,11 @@ pub struct DockerWatch {
     links: Links,
     replica: ReplicaHandle,
     due: (Sender<()>, Receiver<()>),
-    known: Mutex<Known>,
+    known: Mutex<KnownContainers>,
 }
 
 #[derive(Default)]
-struct Known {
+struct KnownContainers {
     /// Docker's last list. It stays while Docker hangs, but not when it ends: the next one may give the addresses to other containers.
     containers: Option<BTreeMap<String, Container>>,
     trouble: Option<String>,
@@ -137,18 +137,19 @@ impl DockerWatch {
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, KnownContainers> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Known)) {
+    fn change(&self, change: impl FnOnce(&mut KnownContainers)) {
         let mut known = self.known();
         change(&mut known);
         self.publish(&mut known, false);
     }
 
-    fn publish(&self, Known { containers, trouble, table }: &mut Known, mut is_new_table: bool) {
-        let mut seen = DockerSeen { socket: self.socket.display().to_string(), trouble: trouble.clone(), containers: BTreeMap::new() };
+    fn publish(&self, KnownContainers { containers, trouble, table }: &mut KnownContainers, mut is_new_table: bool) {
+        let mut seen =
+            DockerObservation { socket: self.socket.display().to_string(), trouble: trouble.clone(), containers: BTreeMap::new() };
         for (name, address) in table.iter_mut().flat_map(|table| &mut table.containers) {
             let found = containers.as_ref().map(|all| all.get(name));
             seen.containers.extend(found.map(|found| (name.clone(), found.map(Container::seen).unwrap_or_default())));

@@ -15,13 +15,13 @@ use disco_model::{
     io::Input,
     services::{
         drain_order::{DrainOrder, DrainOrders},
-        log_drain::DrainTrouble,
+        log_drain::DrainProblem,
     },
 };
 use disco_net::ingress::Ingress;
 use disco_runner::task_logs::Logs;
 use requests::Requests;
-use sending::Sending;
+use sending::DrainSender;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -56,14 +56,15 @@ impl Drains {
             let (drains, name, node) = (self.clone(), service.clone(), node.to_owned());
             match thread::Builder::new().name("drain".into()).stack_size(STACK_BYTES).spawn(move || drains.run(&name, node, order)) {
                 Ok(_) => drop(mail.insert(service, Vec::new())),
-                Err(error) => self.report(&service, vec![DrainTrouble::Fails { why: format!("cannot start a thread: {error}") }]),
+                Err(error) => self.report(&service, vec![DrainProblem::Fails { why: format!("cannot start a thread: {error}") }]),
             }
         }
     }
 
     fn run(&self, service: &str, node: String, order: DrainOrder) {
         self.report(service, Vec::new());
-        let mut sending = Sending::new(self.logs.clone(), Requests::new(self.ingress.clone(), service), service.to_owned(), node, order);
+        let mut sending =
+            DrainSender::new(self.logs.clone(), Requests::new(self.ingress.clone(), service), service.to_owned(), node, order);
         loop {
             let pause = sending.send_some();
             if let Some(troubles) = sending.poll_troubles() {
@@ -81,7 +82,7 @@ impl Drains {
         }
     }
 
-    fn report(&self, service: &str, troubles: Vec<DrainTrouble>) {
+    fn report(&self, service: &str, troubles: Vec<DrainProblem>) {
         self.replica.report(Input::DrainTroubles { service: service.to_owned(), troubles });
     }
 

@@ -6,7 +6,7 @@ use disco_os::{plain_file, process};
 use disco_runner::task_logs::{
     KeptLog,
     file::{self, LogFile},
-    lines::{self, Line},
+    lines::{self, LogLine},
 };
 use std::{fs::File, io, os::unix::fs::MetadataExt, time::Duration};
 
@@ -55,7 +55,7 @@ impl Queue {
         if self.waiting_bytes() == 0 { 0 } else { file::begin(&self.log).unwrap_or(0).saturating_sub(self.sent) }
     }
 
-    pub(super) fn batch(&self) -> io::Result<Vec<Line>> {
+    pub(super) fn batch(&self) -> io::Result<Vec<LogLine>> {
         if self.waiting_bytes() == 0 {
             return Ok(Vec::new());
         }

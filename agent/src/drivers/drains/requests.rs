@@ -1,7 +1,7 @@
 //! The requests of a service's visitors that its receiver does not have yet. Their queue is the list that the ingress keeps in memory.
 
-use disco_net::ingress::{Answered, Ingress, Wanted};
-use disco_runner::task_logs::lines::Line;
+use disco_net::ingress::{Ingress, RequestFilter, RequestRecord};
+use disco_runner::task_logs::lines::LogLine;
 use futures_lite::future::block_on;
 
 /// A request that is lost counts like a line of this length.
@@ -10,16 +10,16 @@ const BATCH_LINES: usize = 448;
 
 pub(super) struct Requests {
     ingress: Ingress,
-    wanted: Wanted,
+    wanted: RequestFilter,
 }
 
 impl Requests {
     pub(super) fn new(ingress: Ingress, service: &str) -> Requests {
-        Requests { ingress, wanted: Wanted { service: service.into(), ..Wanted::default() } }
+        Requests { ingress, wanted: RequestFilter { service: service.into(), ..RequestFilter::default() } }
     }
 
     /// The next lines. The `deleted` of each stands for the requests before it that the ingress has forgotten.
-    pub(super) fn batch(&self) -> Vec<Line> {
+    pub(super) fn batch(&self) -> Vec<LogLine> {
         let (mut lines, mut wanted) = (Vec::new(), self.wanted.clone());
         loop {
             let mut batch = block_on(self.ingress.requests(wanted.clone()));
@@ -35,13 +35,13 @@ impl Requests {
         self.wanted.after = to;
     }
 
-    fn line(&self, request: &Answered, deleted: u64) -> Line {
-        let Answered { number, at_ms, asked, status, took_ms, task, address, host, bytes } = request;
+    fn line(&self, request: &RequestRecord, deleted: u64) -> LogLine {
+        let RequestRecord { number, at_ms, asked, status, took_ms, task, address, host, bytes } = request;
         let (service, (method, path)) = (&self.wanted.service, asked.split_once(' ').unwrap_or_default());
         let (address, host, bytes) = (address.as_deref().unwrap_or("-"), host.as_deref().unwrap_or("-"), bytes.unwrap_or(0));
         let text =
             format!("request address={address} host={host} method={method} path={path:?} status={status} bytes={bytes} ms={took_ms}");
         let task = task.map_or_else(|| service.clone(), |task| format!("{service}.{}", task.0));
-        Line { at_ms: *at_ms, task, text: text.into_bytes(), end: *number, deleted }
+        LogLine { at_ms: *at_ms, task, text: text.into_bytes(), end: *number, deleted }
     }
 }

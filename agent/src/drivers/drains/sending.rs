@@ -4,14 +4,14 @@ use super::{
     queue::Queue,
     requests::Requests,
     syslog::Syslog,
-    web::{Posted, Web},
+    web::{HttpDrain, Posted},
 };
 use disco_model::services::{
     drain_order::DrainOrder,
-    log_drain::{DrainTrouble, Receiver},
+    log_drain::{DrainProblem, LogReceiver},
     task::TaskNumber,
 };
-use disco_runner::task_logs::{Logs, lines::Line};
+use disco_runner::task_logs::{Logs, lines::LogLine};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -33,10 +33,10 @@ const REMEMBERED: Duration = Duration::from_secs(15 * 60);
 
 enum Connection {
     Syslog(Syslog),
-    Web(Web),
+    Web(HttpDrain),
 }
 
-pub(super) struct Sending {
+pub(super) struct DrainSender {
     logs: Arc<Logs>,
     requests: Requests,
     service: String,
@@ -51,13 +51,13 @@ pub(super) struct Sending {
     failure: Option<(Instant, String)>,
     /// When last, and how many bytes in all.
     dropped: Option<(Instant, u64)>,
-    reported: (Instant, Vec<DrainTrouble>),
+    reported: (Instant, Vec<DrainProblem>),
 }
 
-impl Sending {
-    pub(super) fn new(logs: Arc<Logs>, requests: Requests, service: String, node: String, order: DrainOrder) -> Sending {
+impl DrainSender {
+    pub(super) fn new(logs: Arc<Logs>, requests: Requests, service: String, node: String, order: DrainOrder) -> DrainSender {
         let (ordered_at, queues, reported) = (Instant::now(), BTreeMap::new(), (Instant::now(), Vec::new()));
-        Sending {
+        DrainSender {
             logs,
             requests,
             service,
@@ -104,7 +104,7 @@ impl Sending {
     }
 
     /// Returns the troubles if they have changed.
-    pub(super) fn poll_troubles(&mut self) -> Option<Vec<DrainTrouble>> {
+    pub(super) fn poll_troubles(&mut self) -> Option<Vec<DrainProblem>> {
         if self.reported.0.elapsed() < REPORT_EVERY {
             return None;
         }
@@ -113,8 +113,8 @@ impl Sending {
         }
         let bytes = self.dropped.map_or(0, |(_, bytes)| bytes) + self.queues.values().map(Queue::overflow_bytes).sum::<u64>();
         let lasting = self.failure.iter().filter(|(since, _)| since.elapsed() >= FAILURE_HIDDEN);
-        let mut troubles: Vec<_> = lasting.map(|(_, why)| DrainTrouble::Fails { why: why.clone() }).collect();
-        troubles.extend((bytes > 0).then_some(DrainTrouble::Dropped { bytes }));
+        let mut troubles: Vec<_> = lasting.map(|(_, why)| DrainProblem::Fails { why: why.clone() }).collect();
+        troubles.extend((bytes > 0).then_some(DrainProblem::Dropped { bytes }));
         let (_, before) = std::mem::replace(&mut self.reported, (Instant::now(), troubles.clone()));
         (troubles != before).then_some(troubles)
     }
@@ -201,14 +201,14 @@ impl Sending {
         Ok(lines.len())
     }
 
-    fn send(&mut self, task: TaskNumber, lines: &[Line]) -> io::Result<Posted> {
+    fn send(&mut self, task: TaskNumber, lines: &[LogLine]) -> io::Result<Posted> {
         self.connection.take_if(|connection| if let Connection::Syslog(syslog) = connection { syslog.is_closed() } else { false });
         let drain = &self.order.drain;
         let connection = match &mut self.connection {
             Some(connection) => connection,
-            none => none.insert(match Receiver::parse(self.order.text(&drain.to)) {
-                None => return Err(io::Error::other(format!("the value of {} must be {}", drain.to, Receiver::FORMS))),
-                Some(Receiver::Web) => Connection::Web(Web::new(&self.order)),
+            none => none.insert(match LogReceiver::parse(self.order.text(&drain.to)) {
+                None => return Err(io::Error::other(format!("the value of {} must be {}", drain.to, LogReceiver::FORMS))),
+                Some(LogReceiver::Web) => Connection::Web(HttpDrain::new(&self.order)),
                 Some(receiver) => Connection::Syslog(Syslog::connect(receiver, drain)?),
             }),
         };

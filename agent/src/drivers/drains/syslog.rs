@@ -4,11 +4,11 @@ use super::roots;
 use disco_model::{
     base::units::rfc3339,
     services::{
-        log_drain::{FACILITIES, LogDrain, Receiver, TAG_BYTES_MAX},
+        log_drain::{FACILITIES, LogDrain, LogReceiver, TAG_BYTES_MAX},
         task::TaskNumber,
     },
 };
-use disco_runner::task_logs::lines::Line;
+use disco_runner::task_logs::lines::LogLine;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, pki_types::ServerName};
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -45,13 +45,13 @@ pub(super) struct Syslog {
 }
 
 impl Syslog {
-    pub(super) fn connect(receiver: Receiver, drain: &LogDrain) -> io::Result<Syslog> {
+    pub(super) fn connect(receiver: LogReceiver, drain: &LogDrain) -> io::Result<Syslog> {
         let socket = match receiver {
-            Receiver::Web => return Err(ErrorKind::Unsupported.into()),
-            Receiver::Tcp(host, port) => Socket::Tcp(at_any(host, port, tcp)?),
-            Receiver::Tls(host, port) => Socket::Tls(Box::new(StreamOwned::new(tls(host, drain)?, at_any(host, port, tcp)?))),
-            Receiver::Udp(host, port) => Socket::Udp(at_any(host, port, udp)?),
-            Receiver::Unix(path) => {
+            LogReceiver::Web => return Err(ErrorKind::Unsupported.into()),
+            LogReceiver::Tcp(host, port) => Socket::Tcp(at_any(host, port, tcp)?),
+            LogReceiver::Tls(host, port) => Socket::Tls(Box::new(StreamOwned::new(tls(host, drain)?, at_any(host, port, tcp)?))),
+            LogReceiver::Udp(host, port) => Socket::Udp(at_any(host, port, udp)?),
+            LogReceiver::Unix(path) => {
                 let socket = UnixDatagram::unbound()?;
                 socket.connect(path)?;
                 socket.set_write_timeout(Some(SILENCE_MAX))?;
@@ -82,9 +82,9 @@ impl Syslog {
         }
     }
 
-    pub(super) fn send(&mut self, node: &str, tag: &str, task: TaskNumber, lines: &[Line]) -> io::Result<()> {
+    pub(super) fn send(&mut self, node: &str, tag: &str, task: TaskNumber, lines: &[LogLine]) -> io::Result<()> {
         let (priority, node, task) = (self.priority, node.replace(|c: char| !c.is_ascii_graphic(), "-"), task.0);
-        let message = |line: &Line| {
+        let message = |line: &LogLine| {
             let head = format!("<{priority}>1 {} {node} {tag:.TAG_BYTES_MAX$} {task} - - ", rfc3339(line.at_ms));
             [head.as_bytes(), &line.text].concat()
         };

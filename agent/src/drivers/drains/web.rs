@@ -2,7 +2,7 @@
 
 use super::roots;
 use disco_model::{base::units::rfc3339, cluster::notice::shown, services::drain_order::DrainOrder};
-use disco_runner::task_logs::lines::Line;
+use disco_runner::task_logs::lines::LogLine;
 use serde_json::json;
 use std::{collections::BTreeMap, io, time::Duration};
 use ureq::{
@@ -20,14 +20,14 @@ pub(super) enum Posted {
     Refused(String),
 }
 
-pub(super) struct Web {
+pub(super) struct HttpDrain {
     agent: Agent,
     url: String,
     headers: BTreeMap<String, String>,
 }
 
-impl Web {
-    pub(super) fn new(order: &DrainOrder) -> Web {
+impl HttpDrain {
+    pub(super) fn new(order: &DrainOrder) -> HttpDrain {
         let url = order.text(&order.drain.to).to_owned();
         let roots = if url.starts_with("https:") { roots::of(&order.drain) } else { Vec::new() };
         let tls = TlsConfig::builder().root_certs(if roots.is_empty() { RootCerts::WebPki } else { roots.into() }).build();
@@ -38,11 +38,11 @@ impl Web {
         for (name, parts) in &order.drain.headers {
             headers.insert(name.clone(), parts.iter().map(|part| order.text(part)).collect());
         }
-        Web { agent: config.build().new_agent(), url, headers }
+        HttpDrain { agent: config.build().new_agent(), url, headers }
     }
 
-    pub(super) fn post(&self, node: &str, service: &str, lines: &[Line]) -> io::Result<Posted> {
-        let object = |line: &Line| {
+    pub(super) fn post(&self, node: &str, service: &str, lines: &[LogLine]) -> io::Result<Posted> {
+        let object = |line: &LogLine| {
             let message = String::from_utf8_lossy(&line.text);
             json!({ "timestamp": rfc3339(line.at_ms), "host": node, "service": service, "task": line.task, "message": message }).to_string()
         };

@@ -4,9 +4,9 @@
 //! are deleted later, together with unused images.
 
 use super::{
-    blobs::Store,
+    blobs::BlobStore,
     error::{ImageStoreError, cannot},
-    manifest::{Blob, Choice, Manifest, bundle, parse},
+    manifest::{Blob, IndexEntry, Manifest, bundle, parse},
     name::ImageName,
     record::ImageRecord,
 };
@@ -41,7 +41,12 @@ struct Contents {
 ///
 /// # Errors
 /// The archive has no such image, or it cannot be read or stored.
-pub(super) fn read(from: impl BufRead, store: &Store, wanted: Option<&str>, joins: Option<&[Digest]>) -> Result<Digest, ImageStoreError> {
+pub(super) fn read(
+    from: impl BufRead,
+    store: &BlobStore,
+    wanted: Option<&str>,
+    joins: Option<&[Digest]>,
+) -> Result<Digest, ImageStoreError> {
     let broken = |error| cannot("read the archive")(error);
     let mut tar = Tar::new(inflate(from).map_err(broken)?);
     let mut contents = Contents::default();
@@ -64,7 +69,7 @@ pub(super) fn read(from: impl BufRead, store: &Store, wanted: Option<&str>, join
     }
 }
 
-fn join(store: &Store, image: Digest, others: &[Digest]) -> Result<Digest, ImageStoreError> {
+fn join(store: &BlobStore, image: Digest, others: &[Digest]) -> Result<Digest, ImageStoreError> {
     let mut parts = BTreeMap::new();
     for other in others {
         parts.extend(store.learn(other)?.manifests);
@@ -78,7 +83,7 @@ fn join(store: &Store, image: Digest, others: &[Digest]) -> Result<Digest, Image
 }
 
 impl Contents {
-    fn add(&mut self, entry: &Entry, content: &mut impl Read, store: &Store) -> Result<(), ImageStoreError> {
+    fn add(&mut self, entry: &Entry, content: &mut impl Read, store: &BlobStore) -> Result<(), ImageStoreError> {
         let name = plain(&String::from_utf8_lossy(&entry.path));
         if self.files.len() + self.links.len() == IMAGE_ARCHIVE_FILES_MAX {
             return Err(format!("the archive has more than {IMAGE_ARCHIVE_FILES_MAX} files").into());
@@ -112,13 +117,13 @@ impl Contents {
         self.files.get(&name).copied()
     }
 
-    fn json(&self, store: &Store, name: &str) -> Option<Vec<u8>> {
+    fn json(&self, store: &BlobStore, name: &str) -> Option<Vec<u8>> {
         store.read(&self.find(name)?.digest, IMAGE_MANIFEST_BYTES_MAX)
     }
 
     /// Reads an image in the format that `docker save` wrote before Docker 25. This format has no OCI manifest, so this function creates
     /// one.
-    fn old_image(&self, store: &Store, list: &[u8], wanted: Option<&str>) -> Result<Digest, ImageStoreError> {
+    fn old_image(&self, store: &BlobStore, list: &[u8], wanted: Option<&str>) -> Result<Digest, ImageStoreError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Listed {
@@ -139,13 +144,13 @@ impl Contents {
                 "layers": layers.collect::<Result<Vec<_>, String>>()?,
             });
             let blob = store.add(manifest.to_string().as_bytes()).map_err(ImageStoreError::Disk)?;
-            choices.push(Choice { blob, platform: None, names: image.repo_tags.unwrap_or_default() });
+            choices.push(IndexEntry { blob, platform: None, names: image.repo_tags.unwrap_or_default() });
         }
         Ok(choose(choices, wanted)?)
     }
 }
 
-fn choose(mut choices: Vec<Choice>, wanted: Option<&str>) -> Result<Digest, String> {
+fn choose(mut choices: Vec<IndexEntry>, wanted: Option<&str>) -> Result<Digest, String> {
     // An image with two names appears in the list twice, so remove the duplicate.
     choices.dedup_by(|second, first| {
         let is_same = second.blob.digest == first.blob.digest;
@@ -189,7 +194,7 @@ mod tests {
     #[test]
     fn a_node_keeps_all_parts_of_a_bundle_and_runs_its_own() {
         let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let store = BlobStore::open(folder.path()).unwrap();
         let [(own, own_layer), (other, other_layer)] = [ARCH, "riscv64"].map(|arch| {
             let add = |json: serde_json::Value| store.add(json.to_string().as_bytes()).unwrap();
             let named = |blob: Blob| json!({ "digest": blob.digest.to_string(), "size": blob.bytes });

@@ -18,7 +18,7 @@ use disco_model::base::{
     limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, IMAGE_MANIFEST_BYTES_MAX},
 };
 use disco_os::{
-    digest::{Hashing, digest_of, finished},
+    digest::{HashingReader, digest_of, finished},
     free_space, plain_file,
     process::replace_unsynced,
 };
@@ -42,26 +42,26 @@ const RECORD_BYTES_MAX: u64 = (IMAGE_CONFIG_BYTES_MAX + PARTS_MAX * (IMAGE_LAYER
 
 /// The folder with all images of this node.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(super) struct BlobStore {
     blobs: PathBuf,
     records: PathBuf,
     /// See `Room::want`.
     asks_for_room: Option<Arc<dyn Fn(u64) + Send + Sync>>,
 }
 
-impl Store {
+impl BlobStore {
     /// Makes the folder if there is none.
     ///
     /// # Errors
     /// As mkdir(2).
-    pub(super) fn open(folder: &Path) -> io::Result<Store> {
-        let store = Store { blobs: folder.join("blobs"), records: folder.join("records"), asks_for_room: None };
+    pub(super) fn open(folder: &Path) -> io::Result<BlobStore> {
+        let store = BlobStore { blobs: folder.join("blobs"), records: folder.join("records"), asks_for_room: None };
         [&store.blobs, &store.records].into_iter().try_for_each(|folder| DirBuilder::new().recursive(true).mode(0o700).create(folder))?;
         Ok(store)
     }
 
-    pub(super) fn asking_for_room(self, ask: impl Fn(u64) + Send + Sync + 'static) -> Store {
-        Store { asks_for_room: Some(Arc::new(ask)), ..self }
+    pub(super) fn asking_for_room(self, ask: impl Fn(u64) + Send + Sync + 'static) -> BlobStore {
+        BlobStore { asks_for_room: Some(Arc::new(ask)), ..self }
     }
 
     pub(super) fn path(&self, digest: &Digest) -> PathBuf {
@@ -82,7 +82,7 @@ impl Store {
     /// # Errors
     /// It cannot be read or deleted.
     pub(crate) fn delete_damaged(&self, digest: &Digest) -> io::Result<bool> {
-        let mut hash = Hashing::new(File::open(self.path(digest))?);
+        let mut hash = HashingReader::new(File::open(self.path(digest))?);
         io::copy(&mut hash, &mut io::sink())?;
         let is_damaged = hash.finish() != *digest;
         if is_damaged {
@@ -136,7 +136,7 @@ impl Store {
     /// It cannot be read, or the file cannot be written.
     pub(super) fn take(&self, from: impl Read) -> io::Result<Blob> {
         let path = self.blobs.join(format!("{}.{PART}", std::process::id()));
-        let mut from = Hashing::new(from);
+        let mut from = HashingReader::new(from);
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
         let copied = io::copy(&mut from, &mut file);
         let blob = Blob { digest: from.finish(), bytes: *copied.as_ref().unwrap_or(&0) };
@@ -152,7 +152,7 @@ impl Store {
     ///
     /// # Errors
     /// As open(2) and read(2).
-    pub(super) fn begin(&self, blob: Blob) -> io::Result<Option<Part>> {
+    pub(super) fn begin(&self, blob: Blob) -> io::Result<Option<PartialBlob>> {
         let (path, end) = (self.path(&blob.digest).with_extension(PART), self.path(&blob.digest));
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
         file.lock()?;
@@ -162,7 +162,7 @@ impl Store {
             let _ = fs::remove_file(&path);
             return Ok(None);
         }
-        let mut part = Part { path, end, blob, at: 0, hash: Context::new(&SHA256), file: file.try_clone()? };
+        let mut part = PartialBlob { path, end, blob, at: 0, hash: Context::new(&SHA256), file: file.try_clone()? };
         if file.metadata()?.len() > blob.bytes {
             part.restart()?;
         }
@@ -272,7 +272,7 @@ impl Store {
 }
 
 /// A blob that is not complete yet. Only one process at a time can have it open.
-pub(super) struct Part {
+pub(super) struct PartialBlob {
     path: PathBuf,
     end: PathBuf,
     blob: Blob,
@@ -281,7 +281,7 @@ pub(super) struct Part {
     hash: Context,
 }
 
-impl Part {
+impl PartialBlob {
     /// How many bytes are stored already.
     pub(super) fn at(&self) -> u64 {
         self.at

@@ -2,7 +2,7 @@
 //!
 //! The bucket's listing is the only record of what is stored. So a new leader sends nothing twice, and a lost object is sent again.
 
-use super::{Images, blobs::Store, manifest::Blob};
+use super::{Images, blobs::BlobStore, manifest::Blob};
 use crate::drivers::copies::bucket::BucketFiles;
 use disco_model::{
     base::{codec, digest::Digest},
@@ -26,7 +26,7 @@ const WORK: u8 = 1;
 
 struct Folder {
     bucket: Arc<BucketFiles>,
-    store: Store,
+    store: BlobStore,
     key: Key,
     /// The length of each object.
     objects: BTreeMap<String, u64>,
@@ -74,7 +74,7 @@ impl Images {
 }
 
 impl Folder {
-    fn open(bucket: Arc<BucketFiles>, store: Store, key: Key) -> io::Result<Folder> {
+    fn open(bucket: Arc<BucketFiles>, store: BlobStore, key: Key) -> io::Result<Folder> {
         let objects = bucket.objects(FOLDER)?.into_iter().filter_map(|(name, bytes)| Some((name.strip_prefix(FOLDER)?.to_owned(), bytes)));
         Ok(Folder { objects: objects.collect(), bucket, store, key, needed: BTreeSet::new() })
     }

@@ -1,6 +1,6 @@
 //! Starts the child process `discod __fetch` from the daemon, and receives its messages.
 
-use super::order::{Order, Report};
+use super::order::{FetchOrder, FetchReport};
 use disco_os::{
     frame, helpers,
     syscall::{ChildSetup, prepare_child},
@@ -31,7 +31,7 @@ impl FetchChild {
     ///
     /// # Errors
     /// The process cannot be started.
-    pub(super) async fn start(program: &Path, order: &Order, input: Stdio) -> io::Result<FetchChild> {
+    pub(super) async fn start(program: &Path, order: &FetchOrder, input: Stdio) -> io::Result<FetchChild> {
         let (own_end, child_end) = UnixStream::pair()?;
         let mut socket = Async::new(own_end)?;
         let mut command = Command::new(program);
@@ -47,7 +47,7 @@ impl FetchChild {
     ///
     /// # Errors
     /// The child has ended early.
-    pub(super) async fn next(&mut self) -> io::Result<Report> {
+    pub(super) async fn next(&mut self) -> io::Result<FetchReport> {
         frame::receive(&mut self.socket).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A token is valid for 12 hours, and is never stored: each download asks for one when the registry demands a login.
 
-use super::http::Failure;
+use super::http::HttpError;
 use disco_model::base::error_chain::with_causes;
 use sigv4_ec2::{Client, Error, ErrorCode};
 use std::time::Duration;
@@ -24,14 +24,14 @@ pub(super) fn region_of(host: &str) -> Option<&str> {
 }
 
 /// The value for HTTP's `Basic` scheme.
-pub(super) fn token(host: &str, region: &str) -> Result<String, Failure> {
+pub(super) fn token(host: &str, region: &str) -> Result<String, HttpError> {
     Client::builder(region).time_limit(CALL_MAX).build().and_then(|client| client.registry_token()).map_err(|error| {
         let why = with_causes(&error);
         let is_busy = error.is_ambiguous() || error.code().is_some_and(ErrorCode::is_throttling);
         if is_busy || matches!(error, Error::Transport { .. } | Error::TimeLimit { .. }) {
-            return Failure::temporary(format!("cannot get a token for {host}: {why}"));
+            return HttpError::temporary(format!("cannot get a token for {host}: {why}"));
         }
-        Failure::LoginRefused(format!("login needed: this node gets no token for {host} ({why}); {RIGHTS}"))
+        HttpError::LoginRefused(format!("login needed: this node gets no token for {host} ({why}); {RIGHTS}"))
     })
 }
 

@@ -6,15 +6,15 @@
 
 use super::{
     archive,
-    blobs::{Part, Store},
+    blobs::{BlobStore, PartialBlob},
     error::{ImageStoreError, cannot},
-    http::Failure,
+    http::HttpError,
     manifest::Blob,
     name::ImageName,
-    order::{Login, Order, Report, Work},
+    order::{FetchOrder, FetchReport, FetchWork, RegistryLogin},
     record::{Document, ImageRecord, config_of, platforms_of},
     registry::Registry,
-    retries::Patience,
+    retries::RetryBudget,
 };
 use disco_model::{
     base::{
@@ -49,13 +49,13 @@ const REPORT_EVERY: Duration = Duration::from_millis(500);
 pub fn main() -> ExitCode {
     syscall::tune_memory();
     let Some(mut socket) = syscall::take_descriptor_3().map(UnixStream::from) else { return ExitCode::FAILURE };
-    let Ok(Some(order)) = blocking::receive::<Order>(&mut socket) else { return ExitCode::FAILURE };
+    let Ok(Some(order)) = blocking::receive::<FetchOrder>(&mut socket) else { return ExitCode::FAILURE };
     if end_with_the_daemon(&socket).is_err() {
         return ExitCode::FAILURE;
     }
     let daemon = Arc::new(Daemon { socket: Mutex::new((socket, Instant::now())), done: AtomicU64::new(0), total: AtomicU64::new(0) });
     let report = Job::new(&order, daemon.clone()).and_then(|job| job.run(order.work));
-    daemon.report(&report.unwrap_or_else(|error| Report::Failed(error.into())));
+    daemon.report(&report.unwrap_or_else(|error| FetchReport::Failed(error.into())));
     // Exiting also stops any threads that are still fetching other layers.
     ExitCode::SUCCESS
 }
@@ -80,7 +80,7 @@ struct Daemon {
 }
 
 impl Daemon {
-    fn report(&self, report: &Report) {
+    fn report(&self, report: &FetchReport) {
         let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
         if blocking::send(&mut socket.0, report).is_err() {
             exit(1);
@@ -90,7 +90,7 @@ impl Daemon {
 
     fn report_percent(&self) {
         let (done, total) = (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed).max(1));
-        self.report(&Report::Percent((u128::from(done.min(total)) * 100 / u128::from(total)) as u8));
+        self.report(&FetchReport::Percent((u128::from(done.min(total)) * 100 / u128::from(total)) as u8));
     }
 
     fn add(&self, bytes: u64) {
@@ -104,7 +104,7 @@ impl Daemon {
 
 #[derive(Clone)]
 struct Job {
-    store: Store,
+    store: BlobStore,
     mirrors: Vec<String>,
     authorities: Option<String>,
     patience: Duration,
@@ -112,9 +112,9 @@ struct Job {
 }
 
 impl Job {
-    fn new(order: &Order, daemon: Arc<Daemon>) -> Result<Job, ImageStoreError> {
-        let (store, asked) = (Store::open(Path::new(&order.folder)).map_err(ImageStoreError::Disk)?, daemon.clone());
-        let store = store.asking_for_room(move |bytes| asked.report(&Report::LacksRoom(bytes)));
+    fn new(order: &FetchOrder, daemon: Arc<Daemon>) -> Result<Job, ImageStoreError> {
+        let (store, asked) = (BlobStore::open(Path::new(&order.folder)).map_err(ImageStoreError::Disk)?, daemon.clone());
+        let store = store.asking_for_room(move |bytes| asked.report(&FetchReport::LacksRoom(bytes)));
         Ok(Job {
             store,
             mirrors: order.mirrors.clone(),
@@ -124,31 +124,32 @@ impl Job {
         })
     }
 
-    fn run(self, work: Work) -> Result<Report, ImageStoreError> {
+    fn run(self, work: FetchWork) -> Result<FetchReport, ImageStoreError> {
         match work {
-            Work::Resolve { name, login } => self.resolve(name.parse()?, login),
-            Work::Fetch { name, digest, login } => {
-                self.ask_sources(pinned(&name, digest)?, login, |job, registry| job.fetch(registry, digest).map(|()| Report::Done))
+            FetchWork::Resolve { name, login } => self.resolve(name.parse()?, login),
+            FetchWork::Fetch { name, digest, login } => {
+                self.ask_sources(pinned(&name, digest)?, login, |job, registry| job.fetch(registry, digest).map(|()| FetchReport::Done))
             }
-            Work::Volumes { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
-                config_of(digest, |document| job.document(&registry, document)).map(|config| Report::Volumes(config.volumes, config.port))
+            FetchWork::Volumes { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
+                config_of(digest, |document| job.document(&registry, document))
+                    .map(|config| FetchReport::Volumes(config.volumes, config.port))
             }),
-            Work::Platforms { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
-                platforms_of(digest, |document| job.document(&registry, document)).map(Report::Platforms)
+            FetchWork::Platforms { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
+                platforms_of(digest, |document| job.document(&registry, document)).map(FetchReport::Platforms)
             }),
-            Work::Import { name, joins } => {
-                archive::read(io::stdin().lock(), &self.store, name.as_deref(), joins.as_deref()).map(Report::Resolved)
+            FetchWork::Import { name, joins } => {
+                archive::read(io::stdin().lock(), &self.store, name.as_deref(), joins.as_deref()).map(FetchReport::Resolved)
             }
-            Work::Read { digest } => self.store.learn(&digest).map(|_| Report::Done),
-            Work::Unpack { runner, layers, blobs, missing } => {
-                self.unpack(Path::new(&runner), &layers, &blobs, &missing).map(|()| Report::Done)
+            FetchWork::Read { digest } => self.store.learn(&digest).map(|_| FetchReport::Done),
+            FetchWork::Unpack { runner, layers, blobs, missing } => {
+                self.unpack(Path::new(&runner), &layers, &blobs, &missing).map(|()| FetchReport::Done)
             }
         }
     }
 
     /// Repeats `attempt` until it succeeds or fails permanently, or until `self.patience` has passed.
-    fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T, Failure>) -> Result<T, ImageStoreError> {
-        let mut patience = Patience::new(self.patience);
+    fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T, HttpError>) -> Result<T, ImageStoreError> {
+        let mut patience = RetryBudget::new(self.patience);
         loop {
             match attempt() {
                 Ok(done) => return Ok(done),
@@ -161,15 +162,15 @@ impl Job {
     fn ask_sources(
         &self,
         name: ImageName,
-        login: Option<Login>,
-        work: impl Fn(&Job, Registry) -> Result<Report, ImageStoreError>,
-    ) -> Result<Report, ImageStoreError> {
+        login: Option<RegistryLogin>,
+        work: impl Fn(&Job, Registry) -> Result<FetchReport, ImageStoreError>,
+    ) -> Result<FetchReport, ImageStoreError> {
         let authorities = self.authorities.as_deref().map(Path::new);
         let hasty = Job { patience: self.patience.min(MIRROR_PATIENCE), ..self.clone() };
         let mut failures = String::new();
         for url in self.mirrors.iter().filter(|_| name.is_on_hub()) {
             match work(&hasty, Registry::mirror(url, &name, authorities)).map_err(String::from) {
-                Ok(Report::LoginRefused(why)) | Err(why) => {
+                Ok(FetchReport::LoginRefused(why)) | Err(why) => {
                     // Standard error is the daemon's log.
                     let _ = writeln!(io::stderr(), "the mirror {url} does not deliver {name}: {why}");
                     failures.push_str(&format!("; the mirror {url} has failed too: {why}"));
@@ -183,17 +184,17 @@ impl Job {
             .map_err(|error| if failures.is_empty() { error } else { (String::from(error) + &failures).into() })
     }
 
-    fn resolve(&self, name: ImageName, login: Option<Login>) -> Result<Report, ImageStoreError> {
+    fn resolve(&self, name: ImageName, login: Option<RegistryLogin>) -> Result<FetchReport, ImageStoreError> {
         if let Some(digest) = name.digest {
-            return Ok(Report::Resolved(digest));
+            return Ok(FetchReport::Resolved(digest));
         }
         let reference = name.reference();
         self.ask_sources(name, login, |job, registry| {
             job.retry(|| {
                 let by_content = || registry.manifest(&reference).map(|json| digest_of(&json));
                 match registry.resolve().and_then(|digest| digest.map_or_else(by_content, Ok)) {
-                    Err(Failure::LoginRefused(why)) => Ok(Report::LoginRefused(why)),
-                    found => found.map(Report::Resolved),
+                    Err(HttpError::LoginRefused(why)) => Ok(FetchReport::LoginRefused(why)),
+                    found => found.map(FetchReport::Resolved),
                 }
             })
         })
@@ -242,7 +243,7 @@ impl Job {
             Document::Config(digest) => {
                 let mut json = Vec::new();
                 let (body, _) = registry.blob(digest, 0)?;
-                body.take(IMAGE_MANIFEST_BYTES_MAX as u64).read_to_end(&mut json).map_err(Failure::temporary)?;
+                body.take(IMAGE_MANIFEST_BYTES_MAX as u64).read_to_end(&mut json).map_err(HttpError::temporary)?;
                 Ok(json)
             }
         })?;
@@ -259,7 +260,7 @@ impl Job {
             return Ok(());
         };
         self.daemon.add(part.at());
-        let mut patience = Patience::new(self.patience);
+        let mut patience = RetryBudget::new(self.patience);
         let mut is_second_try = false;
         loop {
             match self.copy(registry, blob.digest, &mut part)? {
@@ -274,7 +275,7 @@ impl Job {
     }
 
     /// Downloads the missing part of a blob. Returns `None` if all bytes have arrived, and otherwise the failure that stopped the download.
-    fn copy(&self, registry: &Registry, digest: Digest, part: &mut Part) -> Result<Option<Failure>, ImageStoreError> {
+    fn copy(&self, registry: &Registry, digest: Digest, part: &mut PartialBlob) -> Result<Option<HttpError>, ImageStoreError> {
         if part.left() == 0 {
             return Ok(None);
         }
@@ -289,13 +290,13 @@ impl Job {
         loop {
             match body.read(&mut buffer) {
                 Ok(0) if part.left() == 0 => return Ok(None),
-                Ok(0) => return Ok(Some(Failure::temporary("the registry sends only a part of a layer"))),
+                Ok(0) => return Ok(Some(HttpError::temporary("the registry sends only a part of a layer"))),
                 Ok(read) if read as u64 > part.left() => return Err(other_bytes(&digest)),
                 Ok(read) => {
                     part.write(&buffer[..read]).map_err(ImageStoreError::Disk)?;
                     self.daemon.add(read as u64);
                 }
-                Err(error) => return Ok(Some(Failure::temporary(format!("the connection to the registry broke: {error}")))),
+                Err(error) => return Ok(Some(HttpError::temporary(format!("the connection to the registry broke: {error}")))),
             }
         }
     }

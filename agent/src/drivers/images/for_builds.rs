@@ -1,6 +1,6 @@
 //! Tells a build how this node reaches registries, and which layers it has, in the files that `disco-build` reads.
 
-use super::{Images, Login, http::authority_files};
+use super::{Images, RegistryLogin, http::authority_files};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use disco_model::{base::digest::Digest, projects::builds::given_file};
 use disco_os::helpers;
@@ -8,8 +8,8 @@ use serde_json::{Map, json};
 
 impl Images {
     /// `logins`: by the registry's host. `earlier`: the image that the build replaces.
-    pub(crate) async fn files_for_build(&self, logins: Vec<(String, Login)>, earlier: Option<Digest>) -> Vec<u8> {
-        let auth = |Login { user, password }| json!({ "auth": STANDARD.encode(format!("{user}:{password}")) });
+    pub(crate) async fn files_for_build(&self, logins: Vec<(String, RegistryLogin)>, earlier: Option<Digest>) -> Vec<u8> {
+        let auth = |RegistryLogin { user, password }| json!({ "auth": STANDARD.encode(format!("{user}:{password}")) });
         let auths: Map<_, _> = logins.into_iter().map(|(host, login)| (host, auth(login))).collect();
         let paths = authority_files(self.setting.authorities.as_deref());
         let authorities = helpers::unblock(move || paths.iter().find_map(|path| std::fs::read(path).ok())).await;

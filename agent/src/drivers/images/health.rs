@@ -1,7 +1,7 @@
 //! Reads the health check of an image (HEALTHCHECK in a Dockerfile). OCI defines no format for health checks; all image builders use
 //! Docker's.
 
-use disco_model::services::health::{Check, GRACE_MS, Health};
+use disco_model::services::health::{GRACE_MS, HealthCheck, HealthSpec};
 use serde::Deserialize;
 
 /// All times are in nanoseconds, and 0 stands for the default.
@@ -16,22 +16,22 @@ pub(crate) struct Healthcheck {
 }
 
 impl Healthcheck {
-    /// Converts the check to a `Health`, or returns `None` if the image has no check. `shell` is the image's shell for `CMD-SHELL`. If
+    /// Converts the check to a `HealthSpec`, or returns `None` if the image has no check. `shell` is the image's shell for `CMD-SHELL`. If
     /// `shell` is empty, `/bin/sh -c` is used.
-    pub(super) fn read(self, shell: &[String]) -> Option<Health> {
+    pub(super) fn read(self, shell: &[String]) -> Option<HealthSpec> {
         let test = self.test.unwrap_or_default();
         let (form, rest) = test.split_first()?;
         let check = match form.as_str() {
-            "CMD" if !rest.is_empty() => Check::Command(rest.to_vec()),
+            "CMD" if !rest.is_empty() => HealthCheck::Command(rest.to_vec()),
             "CMD-SHELL" if !rest.is_empty() => {
                 let default = ["/bin/sh".to_owned(), "-c".to_owned()];
                 let shell = if shell.is_empty() { &default } else { shell };
-                Check::Command([shell, &rest[..1]].concat())
+                HealthCheck::Command([shell, &rest[..1]].concat())
             }
             _ => return None,
         };
         let ms = |nanoseconds: i64| u64::try_from(nanoseconds).ok().filter(|some| *some > 0).map(|some| some.div_ceil(1_000_000));
-        Some(Health {
+        Some(HealthSpec {
             check: Some(check),
             every_ms: ms(self.interval),
             timeout_ms: ms(self.timeout),
@@ -51,9 +51,9 @@ mod tests {
     #[test]
     fn each_form_of_dockers_health_check_is_read() {
         let read = |json: &str, shell: &[String]| serde_json::from_str::<Healthcheck>(json).expect("it is JSON").read(shell);
-        let command = |parts: &[&str]| Some(Check::Command(parts.iter().map(|part| (*part).to_owned()).collect()));
+        let command = |parts: &[&str]| Some(HealthCheck::Command(parts.iter().map(|part| (*part).to_owned()).collect()));
         let full = r#"{"Test":["CMD","curl","-f"],"Interval":5000000000,"Timeout":1500000,"StartPeriod":600000000000,"StartInterval":1,"Retries":7}"#;
-        let expected = Health {
+        let expected = HealthSpec {
             check: command(&["curl", "-f"]),
             every_ms: Some(5_000),
             timeout_ms: Some(2),
@@ -63,7 +63,7 @@ mod tests {
         };
         assert_eq!(read(full, &[]), Some(expected));
         let shell = r#"{"Test":["CMD-SHELL","a || b"],"StartPeriod":1000000000}"#;
-        assert_eq!(read(shell, &[]), Some(Health { check: command(&["/bin/sh", "-c", "a || b"]), ..Health::default() }));
+        assert_eq!(read(shell, &[]), Some(HealthSpec { check: command(&["/bin/sh", "-c", "a || b"]), ..HealthSpec::default() }));
         let bash = read(shell, &["/bin/bash".into(), "-ec".into()]).expect("it has a check");
         assert_eq!(bash.check, command(&["/bin/bash", "-ec", "a || b"]));
         for none in [r#"{"Test":["NONE"]}"#, r#"{"Test":[]}"#, r#"{"Test":null}"#, r#"{"Test":["CMD"]}"#, "{}"] {

@@ -28,7 +28,7 @@ const BUFFER_BYTES: usize = 32 * 1024;
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum HttpError {
     /// Another try may succeed. `wait`: how long the server wants us to wait.
     Temporary {
         why: String,
@@ -38,15 +38,15 @@ pub(super) enum Failure {
     LoginRefused(String),
 }
 
-impl Failure {
-    pub(super) fn temporary(why: impl ToString) -> Failure {
-        Failure::Temporary { why: why.to_string(), wait: None }
+impl HttpError {
+    pub(super) fn temporary(why: impl ToString) -> HttpError {
+        HttpError::Temporary { why: why.to_string(), wait: None }
     }
 }
 
 /// One request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Outgoing<'a> {
+pub(super) struct HttpRequest<'a> {
     pub method: &'a Method,
     pub url: &'a str,
     pub accept: &'a str,
@@ -88,9 +88,9 @@ impl Http {
     ///
     /// # Errors
     /// It cannot be reached, or its certificate is not trusted.
-    pub(super) fn is_encrypted(&self, host: &str) -> Result<bool, Failure> {
+    pub(super) fn is_encrypted(&self, host: &str) -> Result<bool, HttpError> {
         let url = format!("https://{host}/v2/");
-        match self.run(&Outgoing { method: &Method::HEAD, url: &url, accept: "*/*", authorizations: &BTreeMap::new(), from: 0 }, &url) {
+        match self.run(&HttpRequest { method: &Method::HEAD, url: &url, accept: "*/*", authorizations: &BTreeMap::new(), from: 0 }, &url) {
             Ok(_) => Ok(true),
             Err(error) if certificate_error(&error).is_some() || is_unreachable(&error) => Err(failure(host, &error)),
             Err(_) => Ok(false),
@@ -102,20 +102,20 @@ impl Http {
     ///
     /// # Errors
     /// A server does not answer, or a redirect cannot be followed.
-    pub(super) fn send(&self, outgoing: &Outgoing) -> Result<(Response<Body>, Uri), Failure> {
+    pub(super) fn send(&self, outgoing: &HttpRequest) -> Result<(Response<Body>, Uri), HttpError> {
         let mut url = outgoing.url.to_owned();
         for _ in 0..=REDIRECTS_MAX {
-            let uri: Uri = url.parse().map_err(|_| Failure::Permanent(format!("`{url:.200}` is not a URL")))?;
+            let uri: Uri = url.parse().map_err(|_| HttpError::Permanent(format!("`{url:.200}` is not a URL")))?;
             let host = host_of(&uri);
             let is_plain = uri.scheme_str() == Some("http") && self.is_local && is_loopback(&host);
             if !is_plain && uri.scheme_str() != Some("https") {
-                return Err(Failure::Permanent(format!("a registry redirects to {host} without encryption")));
+                return Err(HttpError::Permanent(format!("a registry redirects to {host} without encryption")));
             }
             let response = self.run(outgoing, &url).map_err(|error| failure(&host, &error))?;
             let Some(next) = redirect(&response, &uri) else { return Ok((response, uri)) };
             url = next.to_string();
         }
-        Err(Failure::Permanent(format!("{:.200} redirects too many times", outgoing.url)))
+        Err(HttpError::Permanent(format!("{:.200} redirects too many times", outgoing.url)))
     }
 
     fn private(&self) -> Option<&Agent> {
@@ -123,7 +123,7 @@ impl Http {
         self.private.get_or_init(make).as_ref()
     }
 
-    fn run(&self, outgoing: &Outgoing, url: &str) -> Result<Response<Body>, ureq::Error> {
+    fn run(&self, outgoing: &HttpRequest, url: &str) -> Result<Response<Body>, ureq::Error> {
         let host = url.parse().map(|uri| host_of(&uri)).unwrap_or_default();
         let request = {
             let mut request = Request::builder().method(outgoing.method).uri(url).header(header::ACCEPT, outgoing.accept);
@@ -223,22 +223,22 @@ fn is_unreachable(error: &ureq::Error) -> bool {
     }
 }
 
-fn failure(host: &str, error: &ureq::Error) -> Failure {
+fn failure(host: &str, error: &ureq::Error) -> HttpError {
     if let Some(error) = certificate_error(error) {
-        return Failure::Permanent(format!(
+        return HttpError::Permanent(format!(
             "{host} has a certificate that this node does not trust ({error}); if its authority is a private one, install the authority's \
              certificate on the nodes (update-ca-certificates)"
         ));
     }
     if let Some(rustls::Error::InvalidMessage(_)) = tls_error(error) {
-        return Failure::Permanent(format!("{host} does not speak HTTPS; plain HTTP is allowed only for a registry on the node itself"));
+        return HttpError::Permanent(format!("{host} does not speak HTTPS; plain HTTP is allowed only for a registry on the node itself"));
     }
     match error {
-        ureq::Error::Io(error) => Failure::temporary(format!("cannot reach {host}: {error}")),
-        ureq::Error::Timeout(_) => Failure::temporary(format!("{host} does not answer in time")),
+        ureq::Error::Io(error) => HttpError::temporary(format!("cannot reach {host}: {error}")),
+        ureq::Error::Timeout(_) => HttpError::temporary(format!("{host} does not answer in time")),
         ureq::Error::HostNotFound | ureq::Error::ConnectionFailed | ureq::Error::ConnectProxyFailed(_) => {
-            Failure::temporary(format!("cannot reach {host}: {error}"))
+            HttpError::temporary(format!("cannot reach {host}: {error}"))
         }
-        other => Failure::Permanent(format!("{host} sent an invalid answer: {other}")),
+        other => HttpError::Permanent(format!("{host} sent an invalid answer: {other}")),
     }
 }

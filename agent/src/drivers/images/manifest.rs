@@ -38,13 +38,13 @@ pub(super) struct Platform {
 /// The content of an index or a manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Manifest {
-    Index(Vec<Choice>),
+    Index(Vec<IndexEntry>),
     Image { config: Blob, layers: Vec<Blob> },
 }
 
 /// One image of an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Choice {
+pub(super) struct IndexEntry {
     pub blob: Blob,
     /// `None` means that the image runs on every platform.
     pub platform: Option<Platform>,
@@ -107,9 +107,9 @@ impl fmt::Display for Platform {
 ///
 /// # Errors
 /// There is no image for this platform. The error names the platforms that the index offers.
-pub(crate) fn choose<'a>(choices: &'a [Choice], wanted: &Platform) -> Result<&'a Choice, String> {
-    let fits = |choice: &&Choice| choice.platform.as_ref().is_none_or(|platform| platform.is_like(wanted));
-    let is_basic = |choice: &&Choice| choice.platform.as_ref().is_none_or(Platform::is_basic);
+pub(crate) fn choose<'a>(choices: &'a [IndexEntry], wanted: &Platform) -> Result<&'a IndexEntry, String> {
+    let fits = |choice: &&IndexEntry| choice.platform.as_ref().is_none_or(|platform| platform.is_like(wanted));
+    let is_basic = |choice: &&IndexEntry| choice.platform.as_ref().is_none_or(Platform::is_basic);
     choices.iter().filter(fits).find(is_basic).or_else(|| choices.iter().find(fits)).ok_or_else(|| {
         // Signatures and build attestations have the platform `unknown/unknown`.
         let real = choices.iter().filter_map(|choice| choice.platform.as_ref()).filter(|platform| platform.os != "unknown");
@@ -179,7 +179,7 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
             let choice = |descriptor: Descriptor| {
                 let mut notes = descriptor.annotations.clone().unwrap_or_default();
                 let names = NAMES.iter().filter_map(|name| notes.remove(*name)).collect();
-                Ok(Choice { blob: descriptor.blob()?, platform: descriptor.platform, names })
+                Ok(IndexEntry { blob: descriptor.blob()?, platform: descriptor.platform, names })
             };
             choices.into_iter().map(choice).collect::<Result<_, String>>().map(Manifest::Index)
         }

@@ -33,19 +33,19 @@ pub use manifest::Blob;
 pub use name::ImageName;
 pub(crate) use name::mirror;
 pub(crate) use neighbours::Neighbours;
-pub use order::Login;
+pub use order::RegistryLogin;
 pub use pushed_images::NewImage;
 
 pub(crate) use self::http::INSTALLED_ROOTS;
 
 use self::{
-    blobs::Store,
+    blobs::BlobStore,
     child::FetchChild,
-    order::{Order, Report, Work},
-    pushed_images::Pushed,
+    order::{FetchOrder, FetchReport, FetchWork},
+    pushed_images::PushedImages,
     record::ImageRecord,
 };
-use crate::drivers::disk_space::Room;
+use crate::drivers::disk_space::SpaceRequests;
 use async_io::Timer;
 use disco_model::{
     base::{
@@ -101,7 +101,7 @@ pub enum CleanUp {
 
 /// Where the images are, and how to reach registries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Setting {
+pub struct ImageSettings {
     /// The folder with the images.
     pub folder: PathBuf,
     /// The `discod` program to start as a child.
@@ -115,7 +115,7 @@ pub struct Setting {
 }
 
 /// Why a name has no digest. Each has a message for the user.
-pub(crate) enum Unresolved {
+pub(crate) enum ResolveError {
     /// The registry has answered, and does not accept the stored login.
     LoginRefused(String),
     Other(String),
@@ -123,19 +123,19 @@ pub(crate) enum Unresolved {
 
 /// The images of this node.
 pub struct Images {
-    setting: Setting,
-    store: Store,
+    setting: ImageSettings,
+    store: BlobStore,
     /// Transfers in progress, by image.
     transfers: Mutex<BTreeMap<Digest, Weak<Transfer>>>,
     places: Semaphore,
     /// The other nodes, from which this node can copy images. `None` if there are no other nodes.
     neighbours: Option<Neighbours>,
-    pushed: Pushed,
+    pushed: PushedImages,
     /// Locked while an image is being imported from an archive.
     importing: AsyncMutex<()>,
     /// Since when files have been arriving without a pause. They may belong to no image yet.
     arriving_since: Mutex<Weak<SystemTime>>,
-    pub(crate) room: Arc<Room>,
+    pub(crate) room: Arc<SpaceRequests>,
 }
 
 /// The state of the work on one image, shared by all callers that want the image.
@@ -151,7 +151,7 @@ struct Transfer {
 impl Images {
     /// # Errors
     /// The folder cannot be made.
-    pub fn open(setting: Setting) -> io::Result<Arc<Images>> {
+    pub fn open(setting: ImageSettings) -> io::Result<Arc<Images>> {
         Images::among(setting, None)
     }
 
@@ -159,10 +159,10 @@ impl Images {
     ///
     /// # Errors
     /// The folder cannot be made.
-    pub(crate) fn among(setting: Setting, neighbours: Option<Neighbours>) -> io::Result<Arc<Images>> {
-        let (room, places) = (Arc::<Room>::default(), Semaphore::new(IMAGES_FETCHED_MAX));
+    pub(crate) fn among(setting: ImageSettings, neighbours: Option<Neighbours>) -> io::Result<Arc<Images>> {
+        let (room, places) = (Arc::<SpaceRequests>::default(), Semaphore::new(IMAGES_FETCHED_MAX));
         let asked = room.clone();
-        let store = Store::open(&setting.folder)?.asking_for_room(move |bytes| asked.want(bytes));
+        let store = BlobStore::open(&setting.folder)?.asking_for_room(move |bytes| asked.want(bytes));
         Ok(Arc::new(Images {
             setting,
             store,
@@ -180,23 +180,23 @@ impl Images {
     ///
     /// # Errors
     /// A message for the user that says why the name could not be resolved.
-    pub async fn resolve(&self, name: &str, login: Option<Login>) -> Result<Digest, String> {
-        self.look_up(name, login).await.map_err(|(Unresolved::LoginRefused(why) | Unresolved::Other(why))| why)
+    pub async fn resolve(&self, name: &str, login: Option<RegistryLogin>) -> Result<Digest, String> {
+        self.look_up(name, login).await.map_err(|(ResolveError::LoginRefused(why) | ResolveError::Other(why))| why)
     }
 
     /// Like [`Images::resolve`], for a caller that tells the errors apart.
-    pub(crate) async fn look_up(&self, name: &str, login: Option<Login>) -> Result<Digest, Unresolved> {
-        if let Some(digest) = name.parse::<ImageName>().map_err(Unresolved::Other)?.digest {
+    pub(crate) async fn look_up(&self, name: &str, login: Option<RegistryLogin>) -> Result<Digest, ResolveError> {
+        if let Some(digest) = name.parse::<ImageName>().map_err(ResolveError::Other)?.digest {
             return Ok(digest);
         }
         match self
-            .child(RESOLVE_PATIENCE, Work::Resolve { name: name.to_owned(), login }, |_| {})
+            .child(RESOLVE_PATIENCE, FetchWork::Resolve { name: name.to_owned(), login }, |_| {})
             .await
-            .map_err(|error| Unresolved::Other(error.into()))?
+            .map_err(|error| ResolveError::Other(error.into()))?
         {
-            Report::Resolved(digest) => Ok(digest),
-            Report::LoginRefused(why) => Err(Unresolved::LoginRefused(why)),
-            _ => Err(Unresolved::Other(format!("cannot find out which image `{name}` is"))),
+            FetchReport::Resolved(digest) => Ok(digest),
+            FetchReport::LoginRefused(why) => Err(ResolveError::LoginRefused(why)),
+            _ => Err(ResolveError::Other(format!("cannot find out which image `{name}` is"))),
         }
     }
 
@@ -208,7 +208,7 @@ impl Images {
     pub async fn describe(
         &self,
         image: &Image,
-        login: Option<Login>,
+        login: Option<RegistryLogin>,
         is_pushed: bool,
         is_enough: fn(&ImageConfig) -> bool,
     ) -> Result<ImageConfig, ImageStoreError> {
@@ -219,20 +219,20 @@ impl Images {
         if is_pushed {
             return self.fetch(image, None, |_| {}).await;
         }
-        match self.child(RESOLVE_PATIENCE, Work::Volumes { name: image.name.clone(), digest, login }, |_| {}).await? {
-            Report::Volumes(volumes, port) => Ok(ImageConfig { volumes, port, ..ImageConfig::default() }),
+        match self.child(RESOLVE_PATIENCE, FetchWork::Volumes { name: image.name.clone(), digest, login }, |_| {}).await? {
+            FetchReport::Volumes(volumes, port) => Ok(ImageConfig { volumes, port, ..ImageConfig::default() }),
             _ => Err("its registry does not describe it".into()),
         }
     }
 
     /// Gets an image from another node or from its registry, unless this node already has it. Resumes where an earlier call left off. To
     /// cancel the download, drop the future. `progress` is called with the percentage that is done.
-    pub async fn fetch(&self, image: &Image, login: Option<Login>, progress: impl Fn(u8)) -> Result<ImageConfig, ImageStoreError> {
+    pub async fn fetch(&self, image: &Image, login: Option<RegistryLogin>, progress: impl Fn(u8)) -> Result<ImageConfig, ImageStoreError> {
         let digest = image.digest.ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
         if let Some(config) = self.config(digest).await {
             return Ok(config);
         }
-        let work = Work::Fetch { name: image.name.clone(), digest, login };
+        let work = FetchWork::Fetch { name: image.name.clone(), digest, login };
         let fetch = async |transfer: &Transfer| match self.config(digest).await {
             Some(config) => Ok(config),
             None => {
@@ -270,7 +270,7 @@ impl Images {
             missing if missing.is_empty() => Ok(()),
             missing => {
                 let (layers, blobs) = (record.config.layers.clone(), record.layers.clone());
-                let work = Work::Unpack { runner: runner.to_string_lossy().into_owned(), layers, blobs, missing };
+                let work = FetchWork::Unpack { runner: runner.to_string_lossy().into_owned(), layers, blobs, missing };
                 self.child(FETCH_PATIENCE, work, &progress).await.map(drop)
             }
         };
@@ -369,24 +369,30 @@ impl Images {
     /// Imports an image from the output of `docker save` or `podman save`, or from an OCI layout. The archive may be compressed. `archive`
     /// is a file, a pipe or a socket. `name` selects the image if the archive contains several. Returns the image's digest.
     pub async fn import(&self, archive: OwnedFd, name: Option<String>) -> Result<Digest, ImageStoreError> {
-        self.import_with(archive, Work::Import { name, joins: None }).await
+        self.import_with(archive, FetchWork::Import { name, joins: None }).await
     }
 
-    async fn import_with(&self, archive: OwnedFd, work: Work) -> Result<Digest, ImageStoreError> {
+    async fn import_with(&self, archive: OwnedFd, work: FetchWork) -> Result<Digest, ImageStoreError> {
         match self.child_with(Duration::ZERO, work, archive.into(), |_| {}).await? {
-            Report::Resolved(digest) => Ok(digest),
+            FetchReport::Resolved(digest) => Ok(digest),
             _ => Err("the archive has no image".into()),
         }
     }
 
-    async fn child(&self, patience: Duration, work: Work, progress: impl Fn(u8)) -> Result<Report, ImageStoreError> {
+    async fn child(&self, patience: Duration, work: FetchWork, progress: impl Fn(u8)) -> Result<FetchReport, ImageStoreError> {
         self.child_with(patience, work, Stdio::null(), progress).await
     }
 
     /// Starts a child that does the work, and returns the child's last message.
-    async fn child_with(&self, patience: Duration, work: Work, input: Stdio, progress: impl Fn(u8)) -> Result<Report, ImageStoreError> {
+    async fn child_with(
+        &self,
+        patience: Duration,
+        work: FetchWork,
+        input: Stdio,
+        progress: impl Fn(u8),
+    ) -> Result<FetchReport, ImageStoreError> {
         let text = |path: &PathBuf| path.to_string_lossy().into_owned();
-        let order = Order {
+        let order = FetchOrder {
             folder: text(&self.setting.folder),
             authorities: self.setting.authorities.as_ref().map(text),
             patience_ms: self.setting.patience.unwrap_or(patience).as_millis() as u64,
@@ -397,9 +403,9 @@ impl Images {
         let mut child = FetchChild::start(&self.setting.program, &order, input).await.map_err(ImageStoreError::Child)?;
         loop {
             match child.next().await.map_err(ImageStoreError::Child)? {
-                Report::Percent(percent) => progress(percent),
-                Report::LacksRoom(bytes) => self.room.want(bytes),
-                Report::Failed(why) => return Err(why.into()),
+                FetchReport::Percent(percent) => progress(percent),
+                FetchReport::LacksRoom(bytes) => self.room.want(bytes),
+                FetchReport::Failed(why) => return Err(why.into()),
                 last => return Ok(last),
             }
         }

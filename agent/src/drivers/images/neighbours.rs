@@ -3,7 +3,7 @@
 //! The documents (index, manifest, configuration) that another node sends for an image cannot be trusted. So this node verifies their
 //! digests. Its child process `discod __fetch` then parses the documents to find out which layers the image has.
 
-use super::{Images, blobs::Part, error::ImageStoreError, manifest::Blob, order::Work, record::PARTS_MAX};
+use super::{Images, blobs::PartialBlob, error::ImageStoreError, manifest::Blob, order::FetchWork, record::PARTS_MAX};
 use crate::drivers::{
     inbox::ReplicaHandle,
     peers::{ImageDocuments, ImageSource, Peers},
@@ -148,7 +148,7 @@ impl Images {
         for (digest, bytes) in documents {
             self.copy_file(source, Blob { digest: *digest, bytes: *bytes }, &|_| {}).await?;
         }
-        self.child(Duration::ZERO, Work::Read { digest }, |_| {}).await?;
+        self.child(Duration::ZERO, FetchWork::Read { digest }, |_| {}).await?;
         let store = self.store.clone();
         let missing = helpers::unblock(move || {
             let known = store.record(&digest).ok_or("its record is missing")?;
@@ -201,7 +201,12 @@ impl Images {
 }
 
 /// Copies the next bytes of a file until the stream ends. If the stream failed, also returns the reason.
-async fn copy_some(source: &ImageSource, file: Digest, part: Part, tell: &impl Fn(u64)) -> Result<(Part, Option<String>), ImageStoreError> {
+async fn copy_some(
+    source: &ImageSource,
+    file: Digest,
+    part: PartialBlob,
+    tell: &impl Fn(u64),
+) -> Result<(PartialBlob, Option<String>), ImageStoreError> {
     let mut at = part.at();
     let mut pieces = source.file(file, at).await.map_err(|status| status.message().to_owned())?;
     let (sender, received) = async_channel::bounded::<Vec<u8>>(AHEAD);
@@ -220,7 +225,7 @@ async fn copy_some(source: &ImageSource, file: Digest, part: Part, tell: &impl F
             Some(Some(Ok(piece))) => {
                 at += piece.len() as u64;
                 tell(at);
-                // The channel is closed only if `Part::write` has failed. `writing` returns that error.
+                // The channel is closed only if `PartialBlob::write` has failed. `writing` returns that error.
                 if sender.send(piece).await.is_err() {
                     break None;
                 }

@@ -7,7 +7,7 @@ use std::fmt;
 
 /// The credentials for a registry.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Login {
+pub struct RegistryLogin {
     #[n(0)]
     pub user: String,
     /// A password or an access token.
@@ -15,16 +15,16 @@ pub struct Login {
     pub password: String,
 }
 
-impl Login {
+impl RegistryLogin {
     /// Reads a login from a secret. Returns `None` if the secret does not have the form of a login.
-    pub fn of(secret: &SecretValue) -> Option<Login> {
+    pub fn of(secret: &SecretValue) -> Option<RegistryLogin> {
         let (user, password) = secret.as_login()?;
-        Some(Login { user: user.to_owned(), password: password.to_owned() })
+        Some(RegistryLogin { user: user.to_owned(), password: password.to_owned() })
     }
 }
 
 /// Omits the password, so that no message or log shows it.
-impl fmt::Debug for Login {
+impl fmt::Debug for RegistryLogin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
     }
@@ -32,7 +32,7 @@ impl fmt::Debug for Login {
 
 /// What the child must do.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Order {
+pub struct FetchOrder {
     /// The folder with the images.
     #[n(0)]
     pub folder: String,
@@ -43,21 +43,21 @@ pub struct Order {
     #[n(2)]
     pub patience_ms: u64,
     #[n(3)]
-    pub work: Work,
+    pub work: FetchWork,
     /// The URLs of registries to ask before Docker Hub.
     #[n(4)]
     pub mirrors: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Work {
+pub enum FetchWork {
     /// Ask a registry which digest a name stands for. The answer is `Resolved` or `LoginRefused`.
     #[n(0)]
     Resolve {
         #[n(0)]
         name: String,
         #[n(1)]
-        login: Option<Login>,
+        login: Option<RegistryLogin>,
     },
     /// Fetch an image. The answer is `Done`.
     #[n(1)]
@@ -67,7 +67,7 @@ pub enum Work {
         #[n(1)]
         digest: Digest,
         #[n(2)]
-        login: Option<Login>,
+        login: Option<RegistryLogin>,
     },
     /// Pass layers to the runner, which unpacks them. The answer is `Done`.
     #[n(2)]
@@ -110,7 +110,7 @@ pub enum Work {
         #[n(1)]
         digest: Digest,
         #[n(2)]
-        login: Option<Login>,
+        login: Option<RegistryLogin>,
     },
     /// Ask a registry which processors can run an image. The answer is `Platforms`.
     #[n(6)]
@@ -120,13 +120,13 @@ pub enum Work {
         #[n(1)]
         digest: Digest,
         #[n(2)]
-        login: Option<Login>,
+        login: Option<RegistryLogin>,
     },
 }
 
 /// A message from the child to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Report {
+pub enum FetchReport {
     /// The progress so far, in percent.
     #[n(0)]
     Percent(#[n(0)] u8),

@@ -1,14 +1,14 @@
 //! Finds out before an apply that no node can run an image, because it is for another processor.
 
 use super::{
-    Images, Login, Neighbours, RESOLVE_PATIENCE,
+    Images, Neighbours, RESOLVE_PATIENCE, RegistryLogin,
     manifest::Platform,
-    order::{Report, Work},
+    order::{FetchReport, FetchWork},
 };
 use disco_model::{
     base::digest::Digest,
     cluster::node::NodeState,
-    query::{Answer, Principal, Query, Request, View},
+    query::{Answer, Principal, Query, QueryResult, Request},
 };
 use disco_os::helpers;
 use proto::with_timeout;
@@ -22,14 +22,14 @@ impl Images {
     ///
     /// # Errors
     /// No node has a processor for which there is an image. The error is a message for the user.
-    pub(crate) async fn check_processor(&self, name: &str, digest: Digest, login: Option<Login>) -> Result<(), String> {
+    pub(crate) async fn check_processor(&self, name: &str, digest: Digest, login: Option<RegistryLogin>) -> Result<(), String> {
         let store = self.store.clone();
         // Only an image for this node has a record here.
         if helpers::unblock(move || store.record(&digest)).await.is_some() {
             return Ok(());
         }
-        let work = Work::Platforms { name: name.to_owned(), digest, login };
-        let Ok(Report::Platforms(offered)) = self.child(RESOLVE_PATIENCE, work, |_| {}).await else { return Ok(()) };
+        let work = FetchWork::Platforms { name: name.to_owned(), digest, login };
+        let Ok(FetchReport::Platforms(offered)) = self.child(RESOLVE_PATIENCE, work, |_| {}).await else { return Ok(()) };
         let mut needed = vec![Platform::here().to_string()];
         if offered.is_empty() || offered.contains(&needed[0]) {
             return Ok(());
@@ -52,7 +52,7 @@ impl Neighbours {
     /// The platforms of the other nodes that can get tasks. `None`: one of them does not answer.
     async fn platforms(&self) -> Option<Vec<String>> {
         let read = Request::Read { stale: true, query: Query::Facts };
-        let Answer::Read { view: View::Status(status), .. } = self.replica.ask(Principal::Admin, read).await else { return None };
+        let Answer::Read { view: QueryResult::Status(status), .. } = self.replica.ask(Principal::Admin, read).await else { return None };
         let mut asked = Vec::new();
         for node in status.nodes.iter().filter(|node| node.id != status.answered_by && node.state != NodeState::Lost) {
             let (peers, id, address) = (self.peers.clone(), node.id, node.address.clone());

@@ -2,10 +2,10 @@
 
 use super::{
     archive,
-    blobs::Store,
+    blobs::BlobStore,
     manifest::{Manifest, Platform, parse, parse_config},
     name::ImageName,
-    order::{Order, Report, Work},
+    order::{FetchOrder, FetchReport, FetchWork},
 };
 use disco_model::{
     base::{
@@ -135,7 +135,7 @@ fn a_damaged_archive_gives_a_complete_image_or_none() {
     ];
     let is_image = |archive: &[u8]| {
         let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let store = BlobStore::open(folder.path()).unwrap();
         archive::read(archive, &store, Some("app:1"), None).inspect(|digest| assert!(store.complete(digest).is_some())).is_ok()
     };
     assert!(samples.iter().all(|sample| is_image(sample)));
@@ -188,11 +188,11 @@ fn a_name_keeps_its_meaning_when_it_is_printed_and_is_safe_in_a_url() {
 #[test]
 fn frames_arrive_whole_however_the_stream_is_cut() {
     check(100, (vec(".{0,200}", 0..5), 1..300_usize, any::<prop::sample::Index>()), |(texts, piece, cut)| {
-        let sent: Vec<Report> = texts.into_iter().map(Report::Failed).collect();
+        let sent: Vec<FetchReport> = texts.into_iter().map(FetchReport::Failed).collect();
         let stream: Vec<u8> = sent.iter().flat_map(|report| frame::framed(report).unwrap()).collect();
         let received = |bytes| {
             let mut from = Pieces(bytes, piece);
-            std::iter::from_fn(|| blocking::receive::<Report>(&mut from).ok().flatten()).collect::<Vec<_>>()
+            std::iter::from_fn(|| blocking::receive::<FetchReport>(&mut from).ok().flatten()).collect::<Vec<_>>()
         };
         assert_eq!(received(&stream), sent);
         let end = cut.index(stream.len() + 1);
@@ -204,8 +204,9 @@ fn frames_arrive_whole_however_the_stream_is_cut() {
 #[test]
 fn both_readers_agree_on_a_damaged_frame() {
     let layers = vec![digest_of(b"a"), digest_of(b"b")];
-    let work = Work::Unpack { runner: "socket".into(), layers: layers.clone(), blobs: Vec::new(), missing: layers.clone() };
-    let order = frame::framed(&Order { mirrors: Vec::new(), folder: "images".into(), authorities: None, patience_ms: 5000, work }).unwrap();
+    let work = FetchWork::Unpack { runner: "socket".into(), layers: layers.clone(), blobs: Vec::new(), missing: layers.clone() };
+    let order =
+        frame::framed(&FetchOrder { mirrors: Vec::new(), folder: "images".into(), authorities: None, patience_ms: 5000, work }).unwrap();
     let request = frame::framed(&Request::Layers { wanted: layers.clone(), keep: Some(layers) }).unwrap();
     check(1000, (mutated(vec![order, request]), any::<bool>()), |(mut bytes, is_length_right)| {
         if is_length_right && bytes.len() >= 4 {
@@ -214,7 +215,7 @@ fn both_readers_agree_on_a_damaged_frame() {
         }
         let raw = blocking::receive_bytes(&mut &bytes[..], MESSAGE_BYTES_MAX).ok().flatten();
         assert!(raw.is_none_or(|raw| bytes[4..].starts_with(&raw)));
-        assert_eq!(blocking::receive::<Order>(&mut &bytes[..]).ok(), block_on(frame::receive(&mut &bytes[..])).ok());
+        assert_eq!(blocking::receive::<FetchOrder>(&mut &bytes[..]).ok(), block_on(frame::receive(&mut &bytes[..])).ok());
         assert_eq!(blocking::receive::<Request>(&mut &bytes[..]).ok(), block_on(frame::receive(&mut &bytes[..])).ok());
     });
 }

@@ -5,7 +5,7 @@ use super::{
     Images, Transfer,
     error::{ImageStoreError, cannot},
     manifest::Blob,
-    order::Work,
+    order::FetchWork,
 };
 use async_io::Timer;
 use disco_model::{base::digest::Digest, io::Input, services::container::Image};
@@ -24,7 +24,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 /// The images that this node must have.
 #[derive(Default)]
-pub(super) struct Pushed(Mutex<(BTreeSet<Digest>, Option<smol::Task<()>>)>);
+pub(super) struct PushedImages(Mutex<(BTreeSet<Digest>, Option<smol::Task<()>>)>);
 
 /// A newly imported image. As long as this value exists, the image is protected from deletion, even though no task needs it yet.
 pub struct NewImage {
@@ -37,11 +37,11 @@ pub struct NewImage {
 }
 
 impl Images {
-    /// Imports an image from an archive, like `import`. Concurrent calls run one after the other. `joins`: see `Work::Import`.
+    /// Imports an image from an archive, like `import`. Concurrent calls run one after the other. `joins`: see `FetchWork::Import`.
     pub async fn take(&self, archive: OwnedFd, name: String, joins: Option<Vec<Digest>>) -> Result<NewImage, ImageStoreError> {
         let _turn = self.importing.lock().await;
         let _arriving = self.arriving();
-        let digest = self.import_with(archive, Work::Import { name: Some(name), joins }).await?;
+        let digest = self.import_with(archive, FetchWork::Import { name: Some(name), joins }).await?;
         let transfer = self.transfer(digest);
         let record = self.complete(digest).await.ok_or("some of its files are missing")?;
         let store = self.store.clone();
@@ -127,7 +127,7 @@ impl Images {
     }
 }
 
-impl Pushed {
+impl PushedImages {
     pub(super) fn digests(&self) -> Vec<Digest> {
         self.lock().0.iter().copied().collect()
     }

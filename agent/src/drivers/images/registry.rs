@@ -7,9 +7,9 @@
 
 use super::{
     ecr,
-    http::{Failure, Http, Outgoing, host_of, text},
+    http::{Http, HttpError, HttpRequest, host_of, text},
     name::{ImageName, is_loopback},
-    order::Login,
+    order::RegistryLogin,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use disco_model::base::{digest::Digest, limits::IMAGE_MANIFEST_BYTES_MAX};
@@ -39,7 +39,7 @@ const ERROR_BYTES_MAX: u64 = 16 * 1024;
 pub(super) struct Registry {
     http: Http,
     name: ImageName,
-    login: Option<Login>,
+    login: Option<RegistryLogin>,
     /// `https://ghcr.io/v2/acme/app`
     base: String,
     /// The `Authorization` header for each server that has asked for one.
@@ -60,7 +60,7 @@ impl Registry {
     ///
     /// # Errors
     /// A registry on this machine does not answer.
-    pub(super) fn open(name: ImageName, login: Option<Login>, authorities: Option<&Path>) -> Result<Registry, Failure> {
+    pub(super) fn open(name: ImageName, login: Option<RegistryLogin>, authorities: Option<&Path>) -> Result<Registry, HttpError> {
         let host = name.host();
         let http = Http::new(host, authorities);
         let scheme = if is_loopback(host) && !http.is_encrypted(host)? { "http" } else { "https" };
@@ -86,7 +86,7 @@ impl Registry {
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
-    pub(super) fn resolve(&self) -> Result<Option<Digest>, Failure> {
+    pub(super) fn resolve(&self) -> Result<Option<Digest>, HttpError> {
         let response = self.ask(&Method::HEAD, &format!("manifests/{}", self.name.reference()), MANIFESTS, 0)?;
         let name = header::HeaderName::from_static("docker-content-digest");
         Ok(text(response.headers(), name).and_then(|digest| digest.parse().ok()))
@@ -96,11 +96,11 @@ impl Registry {
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
-    pub(super) fn manifest(&self, reference: &str) -> Result<Vec<u8>, Failure> {
+    pub(super) fn manifest(&self, reference: &str) -> Result<Vec<u8>, HttpError> {
         let mut response = self.ask(&Method::GET, &format!("manifests/{reference}"), MANIFESTS, 0)?;
         let most = IMAGE_MANIFEST_BYTES_MAX as u64;
-        let json = read(&mut response, most + 1).map_err(Failure::temporary)?;
-        if json.len() as u64 > most { Err(Failure::Permanent(format!("its manifest has more than {most} bytes"))) } else { Ok(json) }
+        let json = read(&mut response, most + 1).map_err(HttpError::temporary)?;
+        if json.len() as u64 > most { Err(HttpError::Permanent(format!("its manifest has more than {most} bytes"))) } else { Ok(json) }
     }
 
     /// Starts to download a blob at the offset `from`. Also returns how many bytes were actually skipped: `from`, or 0 if the registry
@@ -108,26 +108,26 @@ impl Registry {
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
-    pub(super) fn blob(&self, digest: Digest, from: u64) -> Result<(BodyReader<'static>, u64), Failure> {
+    pub(super) fn blob(&self, digest: Digest, from: u64) -> Result<(BodyReader<'static>, u64), HttpError> {
         let response = self.ask(&Method::GET, &format!("blobs/{digest}"), "*/*", from)?;
         let range = text(response.headers(), header::CONTENT_RANGE).unwrap_or_default();
         let begins = range.strip_prefix("bytes ").and_then(|range| range.split('-').next()?.parse::<u64>().ok());
         let left_out = match (response.status().as_u16(), begins) {
             (206, Some(begins)) if begins == from => from,
             (206, _) => {
-                return Err(Failure::temporary(format!("{} sent the wrong part of a blob", self.name.registry)));
+                return Err(HttpError::temporary(format!("{} sent the wrong part of a blob", self.name.registry)));
             }
             _ => 0,
         };
         Ok((response.into_body().into_reader(), left_out))
     }
 
-    fn send(&self, method: &Method, path: &str, accept: &str, from: u64) -> Result<(Response<Body>, Uri), Failure> {
+    fn send(&self, method: &Method, path: &str, accept: &str, from: u64) -> Result<(Response<Body>, Uri), HttpError> {
         let authorizations = self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        self.http.send(&Outgoing { method, url: &format!("{}/{path}", self.base), accept, authorizations: &authorizations, from })
+        self.http.send(&HttpRequest { method, url: &format!("{}/{path}", self.base), accept, authorizations: &authorizations, from })
     }
 
-    fn ask(&self, method: &Method, path: &str, accept: &str, from: u64) -> Result<Response<Body>, Failure> {
+    fn ask(&self, method: &Method, path: &str, accept: &str, from: u64) -> Result<Response<Body>, HttpError> {
         let mut logged_in = Vec::new();
         loop {
             let (mut response, at) = self.send(method, path, accept, from)?;
@@ -147,8 +147,8 @@ impl Registry {
 
     /// The login for the server at which a request for `path` has ended. The stored login is for the registry, and for a server to which it
     /// leaves its manifests. A server that only stores blobs does not get it.
-    fn basic(&self, host: &str, path: &str) -> Result<Option<String>, Failure> {
-        let Some(Login { user, password }) = &self.login else {
+    fn basic(&self, host: &str, path: &str) -> Result<Option<String>, HttpError> {
+        let Some(RegistryLogin { user, password }) = &self.login else {
             let region = ecr::region_of(host).filter(|_| host == self.name.registry);
             return region.map(|region| Ok(format!("Basic {}", ecr::token(host, region)?))).transpose();
         };
@@ -160,7 +160,7 @@ impl Registry {
     }
 
     /// Returns the value of the `Authorization` header that the server at this URL asks for.
-    fn log_in(&self, headers: &HeaderMap, at: &Uri, basic: Option<String>) -> Result<String, Failure> {
+    fn log_in(&self, headers: &HeaderMap, at: &Uri, basic: Option<String>) -> Result<String, HttpError> {
         let offered = headers.get_all(header::WWW_AUTHENTICATE).into_iter().filter_map(|offer| Challenge::parse(offer.to_str().ok()?));
         let challenge = offered.max_by_key(|offer| offer.is_bearer).ok_or_else(|| self.needs_login())?;
         if !challenge.is_bearer {
@@ -174,7 +174,7 @@ impl Registry {
         let url = format!("{}{sign}{service}scope={}", challenge.realm, encode(&scope));
         let authorizations = &url.parse().ok().map(|uri| host_of(&uri)).zip(basic).into_iter().collect();
         let (mut response, _) =
-            self.http.send(&Outgoing { method: &Method::GET, url: &url, accept: "application/json", authorizations, from: 0 })?;
+            self.http.send(&HttpRequest { method: &Method::GET, url: &url, accept: "application/json", authorizations, from: 0 })?;
         match response.status().as_u16() {
             200 => {}
             400 | 401 | 403 => return Err(self.needs_login()),
@@ -185,20 +185,20 @@ impl Registry {
             token: Option<String>,
             access_token: Option<String>,
         }
-        let json = read(&mut response, TOKEN_BYTES_MAX).map_err(Failure::temporary)?;
+        let json = read(&mut response, TOKEN_BYTES_MAX).map_err(HttpError::temporary)?;
         let answer = serde_json::from_slice::<Answer>(&json).ok().and_then(|answer| answer.token.or(answer.access_token));
-        answer.map(|token| format!("Bearer {token}")).ok_or_else(|| Failure::Permanent(format!("{} sent no token", self.name.registry)))
+        answer.map(|token| format!("Bearer {token}")).ok_or_else(|| HttpError::Permanent(format!("{} sent no token", self.name.registry)))
     }
 
-    fn needs_login(&self) -> Failure {
+    fn needs_login(&self) -> HttpError {
         let ImageName { registry, .. } = &self.name;
         match &self.login {
-            Some(login) => Failure::LoginRefused(format!("login refused: {registry} does not let `{}` read {}", login.user, self.name)),
+            Some(login) => HttpError::LoginRefused(format!("login refused: {registry} does not let `{}` read {}", login.user, self.name)),
             None if ecr::region_of(registry).is_some() => {
-                Failure::LoginRefused(format!("login refused: {registry} does not let this node read {}; {}", self.name, ecr::RIGHTS))
+                HttpError::LoginRefused(format!("login refused: {registry} does not let this node read {}; {}", self.name, ecr::RIGHTS))
             }
             // Registries do not tell anonymous clients which private images exist.
-            None => Failure::Permanent(format!(
+            None => HttpError::Permanent(format!(
                 "login needed: {registry} does not show {} to everyone, or there is no such image; `disco secret set registry/{registry}` \
                  stores a login",
                 self.name
@@ -206,21 +206,21 @@ impl Registry {
         }
     }
 
-    fn refusal(&self, status: u16, path: &str, response: &mut Response<Body>) -> Failure {
+    fn refusal(&self, status: u16, path: &str, response: &mut Response<Body>) -> HttpError {
         let (name, registry) = (&self.name, &self.name.registry);
         let wait = text(response.headers(), header::RETRY_AFTER).and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
         match status {
             401 | 403 => self.needs_login(),
-            404 if path.starts_with("manifests/") => Failure::Permanent(match (&name.digest, &name.tag) {
+            404 if path.starts_with("manifests/") => HttpError::Permanent(match (&name.digest, &name.tag) {
                 (None, Some(tag)) => format!("no such tag: {registry} has no `{tag}` of {}", name.repository),
                 _ => format!("no such image: {registry} has no {name}"),
             }),
-            429 => Failure::Temporary {
+            429 => HttpError::Temporary {
                 why: format!("{registry} limits how much this address may fetch (rate limit); wait, or use a login to get a higher limit"),
                 wait,
             },
-            408 | 500..=599 => Failure::Temporary { why: format!("{registry} answers {status}{}", reason(response)), wait },
-            _ => Failure::Permanent(format!("{registry} answers {status}{}", reason(response))),
+            408 | 500..=599 => HttpError::Temporary { why: format!("{registry} answers {status}{}", reason(response)), wait },
+            _ => HttpError::Permanent(format!("{registry} answers {status}{}", reason(response))),
         }
     }
 }

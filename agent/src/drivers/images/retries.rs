@@ -3,13 +3,13 @@
 //! The time limit starts at the first failure, and is reset whenever the download makes progress. So a large layer eventually arrives even
 //! if the connection breaks repeatedly.
 
-use super::http::Failure;
+use super::http::HttpError;
 use std::time::{Duration, Instant};
 
 const FIRST_WAIT: Duration = Duration::from_millis(200);
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
-pub(super) struct Patience {
+pub(super) struct RetryBudget {
     most: Duration,
     /// The time of the first failure since the download last made progress.
     since: Option<Instant>,
@@ -18,19 +18,19 @@ pub(super) struct Patience {
     progress: u64,
 }
 
-impl Patience {
-    pub(super) fn new(most: Duration) -> Patience {
-        Patience { most, since: None, wait: FIRST_WAIT, progress: 0 }
+impl RetryBudget {
+    pub(super) fn new(most: Duration) -> RetryBudget {
+        RetryBudget { most, since: None, wait: FIRST_WAIT, progress: 0 }
     }
 
     /// How long to wait before the next try.
     ///
     /// # Errors
     /// There is no point in trying again. The error is the reason for the last failure.
-    pub(crate) fn next_wait(&mut self, failure: Failure, progress: u64) -> Result<Duration, String> {
+    pub(crate) fn next_wait(&mut self, failure: HttpError, progress: u64) -> Result<Duration, String> {
         let (why, wanted) = match failure {
-            Failure::Permanent(why) | Failure::LoginRefused(why) => return Err(why),
-            Failure::Temporary { why, wait } => (why, wait),
+            HttpError::Permanent(why) | HttpError::LoginRefused(why) => return Err(why),
+            HttpError::Temporary { why, wait } => (why, wait),
         };
         if progress > self.progress {
             (self.progress, self.since, self.wait) = (progress, None, FIRST_WAIT);
@@ -49,12 +49,12 @@ mod tests {
     #[test]
     fn progress_renews_the_patience_and_a_lasting_failure_ends_it() {
         let most = Duration::from_secs(60);
-        let mut patience = Patience::new(most);
-        let passing = |wait| Failure::Temporary { why: "cut off".into(), wait };
+        let mut patience = RetryBudget::new(most);
+        let passing = |wait| HttpError::Temporary { why: "cut off".into(), wait };
         let waits: Vec<_> = [1, 2, 2, 2, 3].map(|progress| patience.next_wait(passing(None), progress).map(|wait| wait.as_millis())).into();
         assert_eq!(waits, [Ok(200), Ok(200), Ok(400), Ok(800), Ok(200)]);
         assert_eq!(patience.next_wait(passing(Some(Duration::from_secs(9))), 3), Ok(Duration::from_secs(9)), "the server asked for 9 s");
         assert_eq!(patience.next_wait(passing(Some(most * 2)), 3), Err("cut off".into()), "the requested wait exceeds the time limit");
-        assert_eq!(patience.next_wait(Failure::Permanent("gone".into()), 4), Err("gone".into()));
+        assert_eq!(patience.next_wait(HttpError::Permanent("gone".into()), 4), Err("gone".into()));
     }
 }

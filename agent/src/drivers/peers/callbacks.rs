@@ -8,7 +8,7 @@
 use super::Peers;
 use async_channel::{Receiver, Sender};
 use disco_model::base::ids::NodeId;
-use disco_pki::Expected;
+use disco_pki::ExpectedServer;
 use proto::{CallbackId, Callbacks, Channel, ChannelLimits, v1, wire::from_proto, with_timeout};
 use smol::Task;
 use std::{
@@ -60,7 +60,7 @@ impl Peers {
     /// must connect to the node's address.
     pub(super) fn channel_by_callback(&self, node: NodeId, address: &str) -> Option<Channel> {
         let requests = locked(&self.0.callbacks.nodes).get(&node).filter(|requests| !requests.is_closed())?.clone();
-        let tls = (self.0.tls)(Expected::Node(node));
+        let tls = (self.0.tls)(ExpectedServer::Node(node));
         Some(Channel::by_callback(self.0.spawner.clone(), address.to_owned(), tls, self.callbacks(), requests))
     }
 
@@ -82,7 +82,7 @@ impl Peers {
                 let limits = ChannelLimits { ping_interval: PING_INTERVAL, ..ChannelLimits::default() };
                 let channel = match manager == leader {
                     true => reports.clone(),
-                    false => Channel::tcp(self.0.spawner.clone(), address, (self.0.tls)(Expected::Node(manager)), limits),
+                    false => Channel::tcp(self.0.spawner.clone(), address, (self.0.tls)(ExpectedServer::Node(manager)), limits),
                 };
                 let port = self.callbacks();
                 self.0.spawner.0.spawn(async move {

@@ -4,7 +4,7 @@
 
 use super::{Peers, keeping};
 use disco_model::base::{digest::Digest, ids::NodeId};
-use disco_pki::Expected;
+use disco_pki::ExpectedServer;
 use futures_lite::{Stream, StreamExt};
 use proto::{Channel, v1};
 use tonic::Status;
@@ -31,7 +31,7 @@ pub struct ImageDocuments {
 impl Peers {
     /// `only_here`: the node must not ask others for the image.
     pub(crate) fn image_source(&self, node: NodeId, address: &str, image: Digest, only_here: bool) -> ImageSource {
-        ImageSource { node, image, only_here, channel: self.channel(address, Expected::Node(node)) }
+        ImageSource { node, image, only_here, channel: self.channel(address, ExpectedServer::Node(node)) }
     }
 
     /// Makes a manager copy an image from another node. `from` is that node's id and address. The stream ends when the manager has the

@@ -2,7 +2,7 @@
 //! answer.
 
 use disco_model::{base::ids::NodeId, command::KINDS_KNOWN, query::ManagerAddress};
-use disco_pki::{JoinToken, PkiError, Purpose, TokenProof};
+use disco_pki::{JoinToken, PkiError, SignaturePurpose, TokenProof};
 use proto::{
     Channel, ChannelLimits, Message as _, Session, Spawner, TransportError, v1,
     wire::refusal::{code_of, unformed_id},
@@ -27,7 +27,7 @@ pub struct JoinRequest {
 }
 
 /// The reply to an accepted join request. Nothing in it has been checked yet.
-pub struct Admitted {
+pub struct JoinAccepted {
     /// The id of the admitted node, as received.
     pub node: String,
     pub cluster_name: String,
@@ -39,7 +39,7 @@ pub struct Admitted {
 }
 
 pub enum Answer {
-    Admitted(Box<Admitted>),
+    Admitted(Box<JoinAccepted>),
     /// Like this node, the other node does not belong to a cluster yet. Contains that node's id.
     Unformed(Option<NodeId>),
     /// The cluster will never accept this request. Contains the reason.
@@ -88,16 +88,16 @@ pub async fn ask(
 /// Signs the request with the token, for this connection only.
 pub fn sign(token: &JoinToken, session: &Session, request: &v1::JoinRequest) -> v1::JoinRequest {
     let request = request.encode_to_vec();
-    let TokenProof { shown, signature } = token.sign(Purpose::Join { session, request: &request });
+    let TokenProof { shown, signature } = token.sign(SignaturePurpose::Join { session, request: &request });
     let proof = v1::TokenProof { key: shown.key.0, signature, launch: shown.launch };
     v1::JoinRequest { signed: Some(v1::SignedJoin { request, proof: Some(proof) }), ..Default::default() }
 }
 
-fn admitted(reply: v1::JoinReply) -> Admitted {
+fn admitted(reply: v1::JoinReply) -> JoinAccepted {
     // An invalid node id is not fatal: we can still try the address.
     let address_of = |peer: v1::PeerAddress| ManagerAddress { node: peer.node.parse().ok(), address: peer.address };
     let managers = reply.peers.into_iter().map(address_of).collect();
-    Admitted { node: reply.node, cluster_name: reply.cluster, certificate: reply.certificate, ca: reply.ca, managers }
+    JoinAccepted { node: reply.node, cluster_name: reply.cluster, certificate: reply.certificate, ca: reply.ca, managers }
 }
 
 fn refused(status: &Status) -> Answer {

@@ -12,7 +12,7 @@ use disco_model::{
         ids::{MemberId, NodeId},
         limits::RAFT_MESSAGE_BYTES_MAX,
     },
-    io::{Clocks, Input},
+    io::{ClockReadings, Input},
 };
 use futures_lite::{Stream, StreamExt, stream};
 use proto::{Channel, Spawner, v1::RaftBatch};
@@ -34,7 +34,7 @@ const HEALTHY: Duration = Duration::from_secs(1);
 const LOG_AGAIN: Duration = Duration::from_secs(30);
 
 /// The connection to one node. Dropping it closes the stream.
-pub(super) struct Link {
+pub(super) struct PeerLink {
     pub address: String,
     pub channel: Channel,
     /// When the link last sent a message or a request.
@@ -44,17 +44,24 @@ pub(super) struct Link {
     _carrier: smol::Task<()>,
 }
 
-impl Link {
-    pub(super) fn open(spawner: &Spawner, replica: ReplicaHandle, node: NodeId, address: &str, channel: Channel) -> Link {
+impl PeerLink {
+    pub(super) fn open(spawner: &Spawner, replica: ReplicaHandle, node: NodeId, address: &str, channel: Channel) -> PeerLink {
         let (queue, waiting) = async_channel::bounded(QUEUE_BATCHES);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
         let carrier = Carrier { node, replica, channel: channel.clone(), waiting, queued_bytes: queued_bytes.clone() };
-        Link { address: address.to_owned(), channel, used: Instant::now(), queue, queued_bytes, _carrier: spawner.0.spawn(carrier.run()) }
+        PeerLink {
+            address: address.to_owned(),
+            channel,
+            used: Instant::now(),
+            queue,
+            queued_bytes,
+            _carrier: spawner.0.spawn(carrier.run()),
+        }
     }
 
     /// Queues messages in batches, each small enough for one gRPC message. Returns `false` if the queue was full and at least one message
     /// was dropped.
-    pub(super) fn push(&self, to: MemberId, messages: Vec<Vec<u8>>, clocks: Clocks) -> bool {
+    pub(super) fn push(&self, to: MemberId, messages: Vec<Vec<u8>>, clocks: ClockReadings) -> bool {
         let mut all_taken = true;
         let empty = || RaftBatch {
             messages: Vec::new(),

@@ -16,18 +16,18 @@ mod visit;
 
 pub use images::{ImageDocuments, ImageSource};
 
-use self::{link::Link, visit::Visit};
-use crate::drivers::{artifacts::Outgoing, inbox::ReplicaHandle};
+use self::{link::PeerLink, visit::ReportTarget};
+use crate::drivers::{artifacts::OutgoingArtifact, inbox::ReplicaHandle};
 use disco_model::{
     base::{
         codec,
         ids::{MemberId, NodeId},
         limits::SCRIPT_HOOK_MS_MAX,
     },
-    io::{Access, Clocks, Input, Keyring},
-    query::{ManagerAddress, Report},
+    io::{AllowedCallers, ClockReadings, Input, Keyring},
+    query::{ManagerAddress, NodeReport},
 };
-use disco_pki::Expected;
+use disco_pki::ExpectedServer;
 use futures_lite::{Stream, StreamExt, stream};
 use proto::{Channel, ChannelLimits, Spawner, v1, v1::peer_client::PeerClient};
 use rustls::ClientConfig;
@@ -48,7 +48,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 const PROGRAM_CHECKED_WITHIN: Duration = Duration::from_secs(40);
 
 /// Creates the TLS settings that accept only the expected peer.
-pub type TlsFor = Box<dyn Fn(Expected) -> Arc<ClientConfig> + Send + Sync>;
+pub type TlsFor = Box<dyn Fn(ExpectedServer) -> Arc<ClientConfig> + Send + Sync>;
 
 /// Wraps `stream` so that `kept` (for example, the stream's channel) lives as long as the stream.
 pub(crate) fn keeping<T>(
@@ -63,17 +63,17 @@ pub(crate) fn keeping<T>(
 
 /// All links. Clones share them.
 #[derive(Clone)]
-pub struct Peers(Arc<Shared>);
+pub struct Peers(Arc<PeersState>);
 
-struct Shared {
+struct PeersState {
     spawner: Spawner,
     replica: ReplicaHandle,
     tls: TlsFor,
-    links: Mutex<BTreeMap<NodeId, Link>>,
+    links: Mutex<BTreeMap<NodeId, PeerLink>>,
     /// The node that got the last report, and its channel: kept open for the next report.
-    reporting: Mutex<Option<(Visit, Channel)>>,
-    detour: Mutex<Option<report::Detour>>,
-    seeds: Mutex<seeds::Found>,
+    reporting: Mutex<Option<(ReportTarget, Channel)>>,
+    detour: Mutex<Option<report::SeedFallback>>,
+    seeds: Mutex<seeds::ResolvedSeeds>,
     /// Set once we have logged that a seed does not know this node.
     is_unknown: AtomicBool,
     callbacks: callbacks::CallbackStreams,
@@ -84,7 +84,7 @@ struct Shared {
 impl Peers {
     /// Starts without links. Broken links and the results of calls are reported through `replica`.
     pub fn new(spawner: Spawner, replica: ReplicaHandle, tls: TlsFor) -> Peers {
-        Peers(Arc::new(Shared {
+        Peers(Arc::new(PeersState {
             spawner,
             replica,
             tls,
@@ -112,7 +112,7 @@ impl Peers {
 
     /// Queues Raft messages for a member, together with the current readings of this node's clocks. If the queue is full, the messages that
     /// do not fit are dropped, and the node is reported unreachable.
-    pub fn send(&self, node: NodeId, address: &str, to: MemberId, messages: Vec<Vec<u8>>, clocks: Clocks) {
+    pub fn send(&self, node: NodeId, address: &str, to: MemberId, messages: Vec<Vec<u8>>, clocks: ClockReadings) {
         let all_taken = self.with_link(node, address, |link| link.push(to, messages, clocks));
         if !all_taken {
             self.0.replica.report(Input::Unreachable { node });
@@ -155,7 +155,7 @@ impl Peers {
 
     /// Asks a lost node to send its reports to the address `to`.
     pub(crate) fn invite(&self, node: NodeId, address: &str, to: String) {
-        let channel = self.channel(address, Expected::Node(node));
+        let channel = self.channel(address, ExpectedServer::Node(node));
         self.spawn(async move {
             if let Err(status) = channel.peer_client().invite(v1::Invitation { address: to }).await {
                 log::debug!("cannot invite node {node}: {}", status.message());
@@ -164,7 +164,7 @@ impl Peers {
     }
 
     /// Sends this node's regular report to the first manager that answers. Reports the result as `ReportAnswered` or `Removed`.
-    pub fn report(&self, report: Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) {
+    pub fn report(&self, report: NodeReport, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) {
         let peers = self.clone();
         self.spawn(async move {
             let outcome = report::send(&peers, &report, try_in_order, others).await;
@@ -215,7 +215,7 @@ impl Peers {
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
-    pub async fn keep_program(&self, node: NodeId, address: &str, sha256: String, program: Outgoing) -> Result<(), Status> {
+    pub async fn keep_program(&self, node: NodeId, address: &str, sha256: String, program: OutgoingArtifact) -> Result<(), Status> {
         let first = v1::ProgramPiece { sha256, total: program.length, data: Vec::new() };
         // If a piece cannot be read, end the stream: the node then refuses the program because it is incomplete.
         let rest = program.chunks.map_while(Result::ok).map(|piece| v1::ProgramPiece { data: piece.to_vec(), ..Default::default() });
@@ -319,7 +319,7 @@ impl Peers {
     }
 
     /// Closes the links to nodes that are no longer in the cluster.
-    pub(crate) fn keep_only(&self, access: &Access) {
+    pub(crate) fn keep_only(&self, access: &AllowedCallers) {
         let known = |node: &NodeId| access.nodes.iter().any(|(known, _, _)| known == node);
         self.links().retain(|node, _| known(node));
     }
@@ -336,11 +336,11 @@ impl Peers {
 
     /// Opens a new channel to a node. Uses a callback if the node accepts no incoming connections.
     fn separate_channel(&self, node: NodeId, address: &str) -> Channel {
-        self.channel_by_callback(node, address).unwrap_or_else(|| self.channel(address, Expected::Node(node)))
+        self.channel_by_callback(node, address).unwrap_or_else(|| self.channel(address, ExpectedServer::Node(node)))
     }
 
     /// The link to a node. Opens a new one if there is none, or if the node's address has changed.
-    fn with_link<T>(&self, node: NodeId, address: &str, act: impl FnOnce(&mut Link) -> T) -> T {
+    fn with_link<T>(&self, node: NodeId, address: &str, act: impl FnOnce(&mut PeerLink) -> T) -> T {
         let now = Instant::now();
         let mut links = self.links();
         links.retain(|other, link| *other == node || now.duration_since(link.used) < IDLE_MAX);
@@ -348,15 +348,15 @@ impl Peers {
             links.remove(&node);
         }
         let link = links.entry(node).or_insert_with(|| {
-            let channel = self.channel(address, Expected::Node(node));
-            Link::open(&self.0.spawner, self.0.replica.clone(), node, address, channel)
+            let channel = self.channel(address, ExpectedServer::Node(node));
+            PeerLink::open(&self.0.spawner, self.0.replica.clone(), node, address, channel)
         });
         link.used = now;
         act(link)
     }
 
     /// The channel for reports. It is kept until a report goes to another node.
-    fn channel_to(&self, visit: &Visit) -> Channel {
+    fn channel_to(&self, visit: &ReportTarget) -> Channel {
         let mut reporting = self.0.reporting.lock().expect("no code that holds this lock can panic");
         match &*reporting {
             Some((known, channel)) if known == visit => channel.clone(),
@@ -368,11 +368,11 @@ impl Peers {
         }
     }
 
-    fn channel(&self, address: &str, expected: Expected) -> Channel {
+    fn channel(&self, address: &str, expected: ExpectedServer) -> Channel {
         Channel::tcp(self.0.spawner.clone(), address.to_owned(), (self.0.tls)(expected), ChannelLimits::default())
     }
 
-    fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, Link>> {
+    fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerLink>> {
         self.0.links.lock().expect("no code that holds this lock can panic")
     }
 

@@ -7,10 +7,10 @@
 use super::Peers;
 use disco_model::{
     base::ids::NodeId,
-    io::{Input, Obstacle},
+    io::{Input, UnreachableCause},
 };
-use disco_pki::Expected;
-use proto::{Channel, Rejected, TransportError, v1::EchoData, wire::refusal::code_of};
+use disco_pki::ExpectedServer;
+use proto::{Channel, RejectedSide, TransportError, v1::EchoData, wire::refusal::code_of};
 use std::time::Duration;
 use tonic::{Code, Status};
 
@@ -21,12 +21,12 @@ const WITHIN: Duration = Duration::from_secs(4);
 impl Peers {
     /// Reports the result as `Tested`.
     pub fn test(&self, node: NodeId, address: String) {
-        let channel = self.channel(&address, Expected::Node(node));
+        let channel = self.channel(&address, ExpectedServer::Node(node));
         let replica = self.0.replica.clone();
         self.spawn(async move {
             let obstacle = match echo(&channel, 0).await {
-                Err(status) => obstacle_of(&status, Obstacle::NoConnection),
-                Ok(()) => echo(&channel, LARGE_BYTES).await.err().and_then(|status| obstacle_of(&status, Obstacle::LargePackets)),
+                Err(status) => obstacle_of(&status, UnreachableCause::NoConnection),
+                Ok(()) => echo(&channel, LARGE_BYTES).await.err().and_then(|status| obstacle_of(&status, UnreachableCause::LargePackets)),
             };
             if let Some(obstacle) = obstacle {
                 log::debug!("node {node} cannot be called at {address}: {obstacle:?}");
@@ -44,11 +44,11 @@ async fn echo(channel: &Channel, bytes: usize) -> Result<(), Status> {
 
 /// A refusal is not an obstacle, because it shows that the request has arrived. For example, an older release refuses this request because
 /// it does not have the `echo` method.
-fn obstacle_of(status: &Status, if_silent: Obstacle) -> Option<Obstacle> {
+fn obstacle_of(status: &Status, if_silent: UnreachableCause) -> Option<UnreachableCause> {
     let is_answer = !code_of(status).is_empty() || !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
     match is_answer {
         true => None,
-        false if matches!(TransportError::rejected(status), Some(Rejected::Theirs(_))) => Some(Obstacle::OtherNode),
+        false if matches!(TransportError::rejected(status), Some(RejectedSide::Theirs(_))) => Some(UnreachableCause::OtherNode),
         false => Some(if_silent),
     }
 }

@@ -1,13 +1,13 @@
 //! Sends this node's regular report, and learns from the answer which node is the leader and which nodes are managers.
 
-use super::{Peers, visit::Visit};
+use super::{Peers, visit::ReportTarget};
 use disco_model::{
     base::ids::NodeId,
-    cluster::authority::Authorities,
+    cluster::authority::TrustedCas,
     io::Input,
-    query::{LogFacts, ManagerAddress, Report},
+    query::{LogFacts, ManagerAddress, NodeReport},
     report::DOUBLED,
-    services::task::Orders,
+    services::task::NodeOrders,
 };
 use disco_pki::PkiError;
 use proto::{
@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 const TRIES_MAX: usize = 32;
 
 /// Records that the leader answers at one of this node's seed addresses, but not at the leader's advertised address.
-pub(super) struct Detour {
+pub(super) struct SeedFallback {
     advertised: String,
     instead: ManagerAddress,
     until: Instant,
@@ -38,7 +38,7 @@ const DETOUR_FOR: Duration = Duration::from_secs(10);
 /// address. We then try the leader next, and fall back to returning that address if no manager answers. If we do not know which node is at
 /// an address, the server there must prove that it is a manager. We take no orders from such a server: we ask the managers that it names
 /// directly, and verify their identity. The addresses in `others` are tried last, and the nodes there must also prove that they are managers.
-pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) -> Input {
+pub(super) async fn send(peers: &Peers, report: &NodeReport, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) -> Input {
     let mut report = report.clone();
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|way| way.node).collect();
     let mut left: Vec<ManagerAddress> = try_in_order.into_iter().chain(others).rev().collect();
@@ -62,7 +62,7 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
             continue;
         }
         let known = way.node.is_some_and(|node| managers.contains(&node));
-        match ask(peers, &report, &Visit { way: way.clone(), known }).await {
+        match ask(peers, &report, &ReportTarget { way: way.clone(), known }).await {
             Ok(Input::ReportAnswered { leader: None, managers, .. }) => {
                 let other_members = managers.iter().filter(|peer| peer.node != report.node);
                 left.extend(other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())));
@@ -84,7 +84,7 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
                     && report.unreached.contains(advertised)
                     && way.address != *advertised
                 {
-                    peers.take_detour(Detour { advertised: advertised.clone(), instead: way, until: Instant::now() + DETOUR_FOR });
+                    peers.take_detour(SeedFallback { advertised: advertised.clone(), instead: way, until: Instant::now() + DETOUR_FOR });
                 }
                 return answer;
             }
@@ -137,7 +137,7 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
 /// The result if no manager has answered the report itself. `leader` is the leader that another node has named, if any.
 fn none_of(leader: Option<(NodeId, String)>) -> Input {
     let (managers, removed) = (Vec::new(), Vec::new());
-    Input::ReportAnswered { leader, managers, removed, orders: Orders::default(), authorities: Authorities::default(), leave_seat: None }
+    Input::ReportAnswered { leader, managers, removed, orders: NodeOrders::default(), authorities: TrustedCas::default(), leave_seat: None }
 }
 
 impl Peers {
@@ -148,7 +148,7 @@ impl Peers {
     }
 
     /// Stores `new` unless a detour is still active. A detour is never extended, so that the leader's own address is tried again.
-    fn take_detour(&self, new: Detour) {
+    fn take_detour(&self, new: SeedFallback) {
         let mut detour = self.0.detour.lock().expect("no code that holds this lock can panic");
         if detour.as_ref().is_none_or(|old| old.until <= Instant::now()) {
             *detour = Some(new);
@@ -156,7 +156,7 @@ impl Peers {
     }
 }
 
-async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Status> {
+async fn ask(peers: &Peers, report: &NodeReport, visit: &ReportTarget) -> Result<Input, Status> {
     let channel = peers.channel_to(visit);
     let reply = channel.peer_client().report(to_proto::report(report)).await?.into_inner();
     let mut log: LogFacts = from_proto::records("log", &reply.log)?;

@@ -17,7 +17,7 @@ const LIST_KEPT: Duration = Duration::from_secs(15);
 const WAIT: Duration = Duration::from_millis(500);
 
 /// For each seed: its addresses, and when to look again. `None`: a lookup is under way.
-pub(super) type Found = BTreeMap<String, (Vec<String>, Option<Instant>)>;
+pub(super) type ResolvedSeeds = BTreeMap<String, (Vec<String>, Option<Instant>)>;
 
 impl Peers {
     /// `None`: this is a node's own address, or an IP address.
@@ -41,7 +41,7 @@ impl Peers {
         self.found().get(&way.address).map(|(addresses, _)| addresses.clone())
     }
 
-    fn found(&self) -> MutexGuard<'_, Found> {
+    fn found(&self) -> MutexGuard<'_, ResolvedSeeds> {
         self.0.seeds.lock().expect("no code that holds this lock can panic")
     }
 }

@@ -4,18 +4,18 @@
 //! are repeated on the next connection, and the runner begins each connection by reporting the state of all tasks.
 
 use super::{
-    Place, Report,
+    EventCallback, RunnerLocation,
     connect::connect,
     fetches::{Fetches, OLD_RUNNER},
 };
 use crate::drivers::compat::former_tasks;
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    cluster::share::ShareTrouble,
+    cluster::share::ShareProblem,
     io::Input,
     services::{
         runner::{NodeInfo, Reply, Request},
-        task::{Exit, TaskCall, TaskEvent, TaskNumber},
+        task::{ProcessExit, TaskCall, TaskEvent, TaskNumber},
     },
 };
 use disco_os::frame;
@@ -40,10 +40,10 @@ const FAILURES_MAX: u32 = 5;
 const AHEAD: usize = 64;
 
 pub(super) struct Client {
-    place: Place,
+    place: RunnerLocation,
     node: NodeInfo,
     spawner: Spawner,
-    report: Report,
+    report: EventCallback,
     logs: Arc<Logs>,
     fetches: Arc<Fetches>,
     /// Every task that the runner may know, and whether it was running when last reported.
@@ -62,7 +62,7 @@ pub(super) struct Client {
 }
 
 /// Why a conversation with the runner is over.
-enum Over {
+enum DisconnectCause {
     /// The connection ended. This need not be an error: a runner without tasks ends by itself.
     Broken,
     /// The daemon is stopping.
@@ -72,10 +72,10 @@ enum Over {
 impl Client {
     /// `some_recorded`: there may be records of tasks on the disk, so the client must ask the runner for the state of these tasks.
     pub(super) fn new(
-        place: Place,
+        place: RunnerLocation,
         node: NodeInfo,
         spawner: Spawner,
-        report: Report,
+        report: EventCallback,
         logs: Arc<Logs>,
         fetches: Arc<Fetches>,
         some_recorded: bool,
@@ -125,8 +125,8 @@ impl Client {
                 Err(error) => Err(error),
             };
             match over {
-                Ok(Over::Broken) => drop(async_io::Timer::after(RECONNECT).await),
-                Ok(Over::Stopped) => return,
+                Ok(DisconnectCause::Broken) => drop(async_io::Timer::after(RECONNECT).await),
+                Ok(DisconnectCause::Stopped) => return,
                 Err(error) => {
                     while let Ok(call) = called.try_recv() {
                         self.open(call);
@@ -175,7 +175,7 @@ impl Client {
         }
     }
 
-    async fn talk(&mut self, stream: Async<UnixStream>, called: &Receiver<TaskCall>) -> io::Result<Over> {
+    async fn talk(&mut self, stream: Async<UnixStream>, called: &Receiver<TaskCall>) -> io::Result<DisconnectCause> {
         let stream = Arc::new(stream);
         let (heard, replies) = async_channel::bounded(AHEAD);
         // Dropping this task at the end of this function cancels it.
@@ -183,7 +183,7 @@ impl Client {
         let mut writer = &*stream;
         frame::send(&mut writer, &Request::Hello(self.node.clone())).await?;
         if !self.learn(&replies).await {
-            return Ok(Over::Broken);
+            return Ok(DisconnectCause::Broken);
         }
         self.failures = 0;
         for (id, call) in self.open.clone() {
@@ -194,12 +194,12 @@ impl Client {
             let call = async { Next::Call(called.recv().await.ok()) };
             match replied.or(call).await {
                 Next::Reply(Some(reply)) => self.handle(reply),
-                Next::Reply(None) => return Ok(Over::Broken),
+                Next::Reply(None) => return Ok(DisconnectCause::Broken),
                 Next::Call(Some(call)) => {
                     let id = self.open(call.clone());
                     self.send(&mut writer, id, call).await?;
                 }
-                Next::Call(None) => return Ok(Over::Stopped),
+                Next::Call(None) => return Ok(DisconnectCause::Stopped),
             }
         }
     }
@@ -240,7 +240,7 @@ impl Client {
                     self.fetches.has_old_runner.store(!keeps_files, Ordering::Relaxed);
                     self.has_leases = has_leases;
                     if !keeps_files && self.node.share.is_set() {
-                        (self.report)(Input::ShareTrouble(ShareTrouble { is_uncapped: true, is_full: false }));
+                        (self.report)(Input::ShareTrouble(ShareProblem { is_uncapped: true, is_full: false }));
                     }
                     break;
                 }
@@ -271,11 +271,11 @@ impl Client {
             match states.get(&number) {
                 Some(TaskEvent::Up { .. }) => {}
                 Some(ended) => self.tell(number, ended.clone()),
-                None => self.tell(number, TaskEvent::Ended(Exit::Unknown)),
+                None => self.tell(number, TaskEvent::Ended(ProcessExit::Unknown)),
             }
         }
         for number in self.building.clone() {
-            self.tell(number, states.get(&number).cloned().unwrap_or(TaskEvent::Ended(Exit::Unknown)));
+            self.tell(number, states.get(&number).cloned().unwrap_or(TaskEvent::Ended(ProcessExit::Unknown)));
         }
         // The daemon has already forgotten these tasks, but the previous runner ended before it deleted their records.
         let forgotten: Vec<TaskNumber> = states.keys().filter(|number| !self.known.contains_key(number)).copied().collect();

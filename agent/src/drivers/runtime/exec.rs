@@ -1,11 +1,11 @@
 //! Opens a separate connection to the runner for a single request. The requests are: run a program in a task's environment (`disco exec`),
 //! get the memory and processor time of tasks (`disco top`), work on a volume, and name the runner's program (`disco upgrade`).
 
-use super::{Place, connect::connect, renew};
+use super::{RunnerLocation, connect::connect, renew};
 use disco_model::{
     base::{digest::Digest, limits::EXECS_MAX},
     cluster::condition::DiskState,
-    services::runner::{DiskUse, ExecInput, ExecOrder, ExecOutput, NodeInfo, Request, Usage, VolumeAnswer, VolumeWork},
+    services::runner::{DiskUse, ExecInput, ExecOrder, ExecOutput, NodeInfo, NodeUsage, Request, VolumeAnswer, VolumeWork},
 };
 use disco_os::{frame, resident};
 use futures_lite::AsyncWriteExt;
@@ -30,7 +30,7 @@ pub struct RunnerHandle {
     /// The service manager has started the runner, so its privileges differ from those of this process.
     is_service: bool,
     places: Arc<Semaphore>,
-    place: Place,
+    place: RunnerLocation,
     node: NodeInfo,
     /// How many more tests of its disks the runner is spared.
     skipped: AtomicU32,
@@ -49,7 +49,7 @@ pub struct ExecConnection {
 pub struct ExecWriter(Arc<Async<UnixStream>>);
 
 impl RunnerHandle {
-    pub(super) fn new(place: &Place, node: &NodeInfo) -> RunnerHandle {
+    pub(super) fn new(place: &RunnerLocation, node: &NodeInfo) -> RunnerHandle {
         let places = Arc::new(Semaphore::new(EXECS_MAX));
         RunnerHandle {
             runner: place.socket(),
@@ -93,9 +93,9 @@ impl RunnerHandle {
     ///
     /// # Errors
     /// The runner does not answer.
-    pub async fn usage(&self) -> io::Result<Usage> {
+    pub async fn usage(&self) -> io::Result<NodeUsage> {
         let Ok(stream) = resident::connect(&self.runner).await else {
-            return Ok(Usage { tasks: Vec::new() });
+            return Ok(NodeUsage { tasks: Vec::new() });
         };
         ask(&stream, &Request::Usage).await
     }

@@ -1,7 +1,7 @@
 //! Fetches the images of tasks, and hands their layers to the runner. Removes images that no task needs any more.
 
-use super::{Place, Report, connect::connect};
-use crate::drivers::images::{CleanUp, ImageStoreError, Images, Login, cannot};
+use super::{EventCallback, RunnerLocation, connect::connect};
+use crate::drivers::images::{CleanUp, ImageStoreError, Images, RegistryLogin, cannot};
 use async_io::Timer;
 use disco_model::{
     base::digest::Digest,
@@ -10,7 +10,7 @@ use disco_model::{
     services::{
         container::{Image, ImageConfig},
         runner::NodeInfo,
-        task::{ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{ImageFetchEvent, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use disco_os::helpers;
@@ -40,16 +40,16 @@ pub(crate) struct Fetches {
     knows_tasks: AtomicBool,
     keeps_all: AtomicBool,
     images: Arc<Images>,
-    place: Place,
+    place: RunnerLocation,
     node: NodeInfo,
     spawner: Spawner,
-    report: Report,
+    report: EventCallback,
     used: Mutex<Used>,
     begun: Mutex<Begun>,
 }
 
 impl Fetches {
-    pub(super) fn new(images: Arc<Images>, place: Place, node: NodeInfo, spawner: Spawner, report: Report) -> Arc<Fetches> {
+    pub(super) fn new(images: Arc<Images>, place: RunnerLocation, node: NodeInfo, spawner: Spawner, report: EventCallback) -> Arc<Fetches> {
         Arc::new(Fetches {
             has_old_runner: Default::default(),
             knows_tasks: Default::default(),
@@ -67,7 +67,7 @@ impl Fetches {
     /// Like `begin`, for the next version of a running task. That task is stopped only once this has succeeded.
     pub(crate) fn begin_next(self: &Arc<Fetches>, next: NextImage, login: Option<SecretValue>) {
         if next.needs_newer_runner && self.has_old_runner.load(Ordering::Relaxed) {
-            let event = TaskEvent::Next { version: next.version, image: ImageNews::Failed(OLD_RUNNER.into()) };
+            let event = TaskEvent::Next { version: next.version, image: ImageFetchEvent::Failed(OLD_RUNNER.into()) };
             return (self.report)(Input::Task { number: next.task, event });
         }
         self.begin(next.task, Some(next.version), next.image, login, Vec::new());
@@ -87,12 +87,12 @@ impl Fetches {
         self.uses(number, files.iter().chain([&image]).filter_map(|image| image.digest));
         let fetches = self.clone();
         let fetch = async move {
-            let tell = |news: ImageNews| {
+            let tell = |news: ImageFetchEvent| {
                 let event = match (version, news) {
                     (Some(version), image) => TaskEvent::Next { version, image },
-                    (None, ImageNews::Percent(percent)) => TaskEvent::Fetching(percent),
-                    (None, ImageNews::There) => TaskEvent::Fetched,
-                    (None, ImageNews::Failed(why)) => TaskEvent::NotFetched { why },
+                    (None, ImageFetchEvent::Percent(percent)) => TaskEvent::Fetching(percent),
+                    (None, ImageFetchEvent::There) => TaskEvent::Fetched,
+                    (None, ImageFetchEvent::Failed(why)) => TaskEvent::NotFetched { why },
                 };
                 (fetches.report)(Input::Task { number, event });
             };
@@ -101,16 +101,16 @@ impl Fetches {
                 for image in &files {
                     fetches.fetch(image, None, |_| {}).await?;
                 }
-                fetches.fetch(&image, login.as_ref().and_then(Login::of), |percent| tell(ImageNews::Percent(percent))).await
+                fetches.fetch(&image, login.as_ref().and_then(RegistryLogin::of), |percent| tell(ImageFetchEvent::Percent(percent))).await
             };
             let fetched = all.await.map_err(String::from);
-            tell(fetched.map_or_else(ImageNews::Failed, |()| ImageNews::There));
+            tell(fetched.map_or_else(ImageFetchEvent::Failed, |()| ImageFetchEvent::There));
         };
         let fetch = self.spawner.0.spawn(fetch);
         self.begun().insert((number, version.is_some()), fetch);
     }
 
-    async fn fetch(&self, image: &Image, login: Option<Login>, report: impl Fn(u8)) -> Result<(), ImageStoreError> {
+    async fn fetch(&self, image: &Image, login: Option<RegistryLogin>, report: impl Fn(u8)) -> Result<(), ImageStoreError> {
         let reported = AtomicU8::new(0);
         let progress = |percent: u8| {
             let step = percent.min(99) / STEP * STEP;

@@ -25,10 +25,10 @@ use std::{
 };
 
 /// The callback through which the runtime reports events, as `Input` values, to the node's logic.
-pub type Report = Arc<dyn Fn(Input) + Send + Sync>;
+pub type EventCallback = Arc<dyn Fn(Input) + Send + Sync>;
 
 /// The tasks of one node.
-pub struct Runtime {
+pub struct TaskRuntime {
     calls: Sender<TaskCall>,
     needs_switch: Sender<bool>,
     pub logs: Arc<Logs>,
@@ -39,7 +39,7 @@ pub struct Runtime {
 
 /// Where the runner is, and which program it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct RunnerLocation {
     /// The folder with the tasks' records.
     pub tasks: PathBuf,
     pub logs: PathBuf,
@@ -49,19 +49,25 @@ pub struct Place {
     pub service: Option<PathBuf>,
 }
 
-impl Place {
+impl RunnerLocation {
     fn socket(&self) -> PathBuf {
         self.service.clone().unwrap_or_else(|| self.tasks.join(disco_model::services::runner::SOCKET))
     }
 }
 
-impl Runtime {
+impl TaskRuntime {
     /// Starts the runtime. It first reports the state of each task that an earlier daemon started, followed by `TasksFound`. After that, it
     /// carries out calls.
     ///
     /// # Errors
     /// The folders cannot be used.
-    pub fn start(place: Place, node: NodeInfo, images: Arc<Images>, spawner: &Spawner, report: Report) -> io::Result<Runtime> {
+    pub fn start(
+        place: RunnerLocation,
+        node: NodeInfo,
+        images: Arc<Images>,
+        spawner: &Spawner,
+        report: EventCallback,
+    ) -> io::Result<TaskRuntime> {
         let logs = Logs::new(place.logs.clone());
         if place.tasks.exists() {
             super::compat::old_logs::take_over(&place.tasks, &place.logs)?;
@@ -73,7 +79,7 @@ impl Runtime {
         let client = Client::new(place, node, spawner.clone(), report, logs.clone(), fetches.clone(), some_recorded);
         let (needs_switch, switch_needs) = async_channel::bounded(1);
         spawner.0.spawn(client.run(called, switch_needs)).detach();
-        Ok(Runtime { calls, needs_switch, logs, runner, images, fetches })
+        Ok(TaskRuntime { calls, needs_switch, logs, runner, images, fetches })
     }
 
     /// While the node is part of a network, a runner with root must run even without tasks, because it keeps the switch.

@@ -1,6 +1,6 @@
 //! Asks the runner to replace its own program while the tasks keep running. See `runner::renewal`.
 
-use disco_model::services::runner::{Renewal, Request};
+use disco_model::services::runner::{RenewResult, Request};
 use disco_os::{digest::Digest, frame, helpers, resident};
 use futures_lite::FutureExt;
 use smol::Async;
@@ -20,7 +20,7 @@ const TELLS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The result of [`renew`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Renewed {
+pub enum RenewOutcome {
     Now,
     /// The runner was already running this program.
     Before,
@@ -33,17 +33,17 @@ pub enum Renewed {
 ///
 /// # Errors
 /// The runner refuses, or the new program exited before it found the tasks.
-pub async fn renew(socket: &Path, own: impl FnOnce() -> io::Result<Digest> + Send + 'static) -> io::Result<Renewed> {
-    let Some(stream) = connect(socket).await? else { return Ok(Renewed::NoRunner) };
+pub async fn renew(socket: &Path, own: impl FnOnce() -> io::Result<Digest> + Send + 'static) -> io::Result<RenewOutcome> {
+    let Some(stream) = connect(socket).await? else { return Ok(RenewOutcome::NoRunner) };
     let own = helpers::unblock(own).await?;
     if program_of(socket).await.is_ok_and(|program| program.is_some_and(|program| program == own.as_str())) {
-        return Ok(Renewed::Before);
+        return Ok(RenewOutcome::Before);
     }
     let program = env::current_exe()?.to_string_lossy().into_owned();
     frame::send(&mut &stream, &Request::Renew { program }).await?;
     match in_time(ANSWERS_WITHIN, frame::receive(&mut &stream)).await? {
-        Some(Renewal::Done) => Ok(Renewed::Now),
-        Some(Renewal::Refused(why)) => Err(io::Error::other(why)),
+        Some(RenewResult::Done) => Ok(RenewOutcome::Now),
+        Some(RenewResult::Refused(why)) => Err(io::Error::other(why)),
         None => Err(io::Error::new(ErrorKind::UnexpectedEof, "the runner has ended, or it is too old to be replaced while tasks run")),
     }
 }

@@ -6,8 +6,8 @@
 use super::{exec::RunnerHandle, renew};
 use crate::drivers::programs::ProgramStore;
 use async_channel::{Receiver, Sender};
-use disco_model::services::runner::{OldProcess, Resident, WhyOld};
-use disco_net::renewal::Residents;
+use disco_model::services::runner::{OldProcess, OldProcessCause, ResidentProcess};
+use disco_net::renewal::ResidentProcesses;
 use disco_os::helpers;
 use futures_lite::FutureExt;
 use std::{
@@ -28,14 +28,14 @@ const LINKS_FIRST: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_secs(600);
 
 pub struct Renewals {
-    residents: smol::lock::Mutex<Residents>,
+    residents: smol::lock::Mutex<ResidentProcesses>,
     asked: (Sender<()>, Receiver<()>),
     /// `None`: not known yet.
     old: Mutex<Option<Vec<OldProcess>>>,
 }
 
 impl Renewals {
-    pub fn new(residents: Residents) -> Renewals {
+    pub fn new(residents: ResidentProcesses) -> Renewals {
         Renewals { residents: smol::lock::Mutex::new(residents), asked: async_channel::bounded(1), old: Mutex::default() }
     }
 
@@ -71,10 +71,10 @@ impl Renewals {
             });
             let is_on_trial = programs.record().trial.is_some();
             let pause = old.iter().map(|process| match process.why {
-                WhyOld::Pending if !is_on_trial && woken.elapsed() < LINKS_FIRST => SOON,
-                WhyOld::Pending if !is_on_trial => OFTEN,
-                WhyOld::HasConnections => OFTEN,
-                WhyOld::NeedsRoot | WhyOld::FollowsRunner => FOR_ROOT,
+                OldProcessCause::Pending if !is_on_trial && woken.elapsed() < LINKS_FIRST => SOON,
+                OldProcessCause::Pending if !is_on_trial => OFTEN,
+                OldProcessCause::HasConnections => OFTEN,
+                OldProcessCause::NeedsRoot | OldProcessCause::FollowsRunner => FOR_ROOT,
                 _ => SELDOM,
             });
             let pause = pause.chain(again).min();
@@ -114,21 +114,21 @@ impl Renewals {
         }
         // An older `discod links` does not repeat a question that the runner drops when it changes its program.
         let mut links_first = || {
-            old.iter().any(|process| process.why == WhyOld::Pending)
+            old.iter().any(|process| process.why == OldProcessCause::Pending)
                 && memory.waits_since.get_or_insert_with(Instant::now).elapsed() < LINKS_FIRST
         };
         let why = match &memory.failure {
-            _ if runner.is_service() => WhyOld::NeedsRoot,
-            Some((why, at)) if at.elapsed() < AGAIN => WhyOld::Failed(why.clone()),
-            _ if !may_renew || links_first() => WhyOld::Pending,
+            _ if runner.is_service() => OldProcessCause::NeedsRoot,
+            Some((why, at)) if at.elapsed() < AGAIN => OldProcessCause::Failed(why.clone()),
+            _ if !may_renew || links_first() => OldProcessCause::Pending,
             _ => {
                 let Err(error) = renew::renew(runner.socket(), move || Ok(digest)).await else { return Ok(old) };
                 log::warn!("the process that runs the tasks keeps its program: {error}");
                 memory.failure = Some((error.to_string(), Instant::now()));
-                WhyOld::Failed(error.to_string())
+                OldProcessCause::Failed(error.to_string())
             }
         };
-        old.push(OldProcess { role: Resident::Runner, pid: 0, why });
+        old.push(OldProcess { role: ResidentProcess::Runner, pid: 0, why });
         Ok(old)
     }
 }

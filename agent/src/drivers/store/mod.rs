@@ -2,7 +2,7 @@
 //! has confirmed, so it needs this file after a restart.
 //!
 //! The rest of the daemon relies on these rules:
-//! - One `Batch` is one durable transaction: after kill -9 or a power cut, the file has either the whole batch or none of it.
+//! - One `StorageBatch` is one durable transaction: after kill -9 or a power cut, the file has either the whole batch or none of it.
 //! - Commits have two phases. With its cheaper one-phase commit, redb would "repair" a damaged newest transaction by going back to
 //!   the one before, which could undo a vote. With two phases, the damage is reported as an error.
 //! - If the file is missing or does not hold what was written, that is an error: a node that starts again with an empty
@@ -21,7 +21,7 @@ pub use thread::{StoreHandle, spawn};
 
 use disco_model::{
     base::{ids::MemberId, limits},
-    io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
+    io::{LogRecord, RaftSeat, SnapshotRecord, StorageBatch, StoredState},
 };
 use disco_os::{
     process,
@@ -69,7 +69,7 @@ const STATE_TWO_PHASE: u8 = 4;
 
 /// Whether a store must exist. This depends on whether the node already has an identity, not on whether the file is present.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Expect {
+pub enum OpenMode {
     /// The node has no identity yet: there must be no store, or an empty one.
     New,
     /// The node has an identity: its store must exist and be undamaged.
@@ -81,27 +81,27 @@ pub enum Expect {
 pub struct Store {
     path: PathBuf,
     database: Database,
-    restored: Restored,
+    restored: StoredState,
     broken: bool,
 }
 
 impl Store {
-    /// Checks the whole store at `path` and opens it. `Expect::New` creates it if it is missing.
+    /// Checks the whole store at `path` and opens it. `OpenMode::New` creates it if it is missing.
     ///
     /// # Errors
-    /// Any variant of [`StoreError`] except `Batch` and `Broken`. On error, an existing file is left unchanged.
-    pub fn open(path: &Path, expect: Expect) -> Result<Store, StoreError> {
+    /// Any variant of [`StoreError`] except `StorageBatch` and `Broken`. On error, an existing file is left unchanged.
+    pub fn open(path: &Path, expect: OpenMode) -> Result<Store, StoreError> {
         match (fs::symlink_metadata(path), expect) {
             (Ok(_), _) => {}
-            (Err(e), Expect::New) if e.kind() == ErrorKind::NotFound => create(path)?,
-            (Err(e), Expect::Existing) if e.kind() == ErrorKind::NotFound => return Err(StoreError::Missing { path: path.into() }),
+            (Err(e), OpenMode::New) if e.kind() == ErrorKind::NotFound => create(path)?,
+            (Err(e), OpenMode::Existing) if e.kind() == ErrorKind::NotFound => return Err(StoreError::Missing { path: path.into() }),
             (Err(e), _) => return Err(StoreError::io("look at", path, e)),
         }
         let restored = verify(path)?;
-        if expect == Expect::New && restored != Restored::default() {
+        if expect == OpenMode::New && restored != StoredState::default() {
             return Err(StoreError::Unexpected { path: path.into() });
         }
-        let database = reserve::Reserved::open(path)
+        let database = reserve::ReservingFile::open(path)
             .and_then(|file| builder().create_with_backend(file))
             .map_err(|e| StoreError::engine("open", path, e))?;
         Ok(Store { path: path.into(), database, restored, broken: false })
@@ -118,7 +118,7 @@ impl Store {
                 let _ = verify(path);
                 std::process::exit(0)
             }
-            Some(Ok(Fork::Parent { child })) if syscall::wait_for(child) == Some(syscall::Status::Code(PANICKED)) => {
+            Some(Ok(Fork::Parent { child })) if syscall::wait_for(child) == Some(syscall::ChildStatus::Code(PANICKED)) => {
                 Err(StoreError::corrupt(path, "some of its pages cannot be read"))
             }
             _ => Ok(()),
@@ -127,16 +127,16 @@ impl Store {
 
     /// Returns what the file contained when it was opened. Call this once, before the first write. A second call returns an empty
     /// state.
-    pub fn load(&mut self) -> Restored {
+    pub fn load(&mut self) -> StoredState {
         std::mem::take(&mut self.restored)
     }
 
     /// Writes the whole `batch` durably before it returns.
     ///
     /// # Errors
-    /// `Batch`: the batch would leave a gap in the log. Nothing was written, and the caller has a bug. Any other error: the disk failed,
+    /// `StorageBatch`: the batch would leave a gap in the log. Nothing was written, and the caller has a bug. Any other error: the disk failed,
     /// and the file holds the state either before or after this batch. After any error, all later calls fail too.
-    pub fn write(&mut self, batch: &Batch) -> Result<(), StoreError> {
+    pub fn write(&mut self, batch: &StorageBatch) -> Result<(), StoreError> {
         if self.broken {
             return Err(StoreError::Broken { path: self.path.clone() });
         }
@@ -179,7 +179,7 @@ fn create(path: &Path) -> Result<(), StoreError> {
 }
 
 /// Runs one durable transaction with a two-phase commit (see the top of this file).
-fn transact(database: &Database, path: &Path, work: impl FnOnce(&WriteTransaction) -> Result<(), Trouble>) -> Result<(), StoreError> {
+fn transact(database: &Database, path: &Path, work: impl FnOnce(&WriteTransaction) -> Result<(), StoreProblem>) -> Result<(), StoreError> {
     let in_engine = |e: redb::Error| StoreError::engine("write", path, e);
     let mut transaction = database.begin_write().map_err(|e| in_engine(e.into()))?;
     transaction.set_durability(Durability::Immediate).map_err(|e| in_engine(e.into()))?;
@@ -190,26 +190,26 @@ fn transact(database: &Database, path: &Path, work: impl FnOnce(&WriteTransactio
             // Report the original error, even if the abort fails too.
             let _ = transaction.abort();
             Err(match read_error {
-                Trouble::Engine(e) => in_engine(*e),
-                Trouble::Batch(what) => StoreError::Batch { what },
+                StoreProblem::Engine(e) => in_engine(*e),
+                StoreProblem::Batch(what) => StoreError::Batch { what },
             })
         }
     }
 }
 
-enum Trouble {
+enum StoreProblem {
     Engine(Box<redb::Error>),
     Batch(String),
 }
 
-impl<E: Into<redb::Error>> From<E> for Trouble {
-    fn from(error: E) -> Trouble {
-        Trouble::Engine(Box::new(error.into()))
+impl<E: Into<redb::Error>> From<E> for StoreProblem {
+    fn from(error: E) -> StoreProblem {
+        StoreProblem::Engine(Box::new(error.into()))
     }
 }
 
-/// Applies the parts in the order that `Batch` defines: seat (Raft membership), snapshot, entries, hard state.
-fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), Trouble> {
+/// Applies the parts in the order that `StorageBatch` defines: seat (Raft membership), snapshot, entries, hard state.
+fn apply(transaction: &WriteTransaction, batch: &StorageBatch) -> Result<(), StoreProblem> {
     let mut meta = transaction.open_table(META)?;
     let mut log = transaction.open_table(LOG)?;
     let mut pieces = transaction.open_table(SNAPSHOT)?;
@@ -219,8 +219,8 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), Trouble> {
         meta.remove(SNAPSHOT_HEAD)?;
         meta.remove(HARD_STATE)?;
         match seat {
-            Seat::Take(member) => meta.insert(MEMBER, member.0.to_le_bytes().as_slice())?,
-            Seat::Leave => meta.remove(MEMBER)?,
+            RaftSeat::Take(member) => meta.insert(MEMBER, member.0.to_le_bytes().as_slice())?,
+            RaftSeat::Leave => meta.remove(MEMBER)?,
         };
     }
     if let Some(snapshot) = &batch.snapshot {
@@ -242,7 +242,7 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), Trouble> {
         // Entries that the snapshot covers are not needed.
         for entry in batch.entries.iter().filter(|entry| stands_at.is_none_or(|index| entry.index > index)) {
             if last.is_some_and(|last| last + 1 != entry.index) {
-                return Err(Trouble::Batch(format!("entry {} does not follow {}", entry.index, last.unwrap_or_default())));
+                return Err(StoreProblem::Batch(format!("entry {} does not follow {}", entry.index, last.unwrap_or_default())));
             }
             log.insert(entry.index, entry.bytes.as_slice())?;
             last = Some(entry.index);
@@ -255,7 +255,7 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), Trouble> {
 }
 
 /// Reads the whole store and checks every page's checksum, without changing the file.
-fn verify(path: &Path) -> Result<Restored, StoreError> {
+fn verify(path: &Path) -> Result<StoredState, StoreError> {
     let mut file = File::open(path).map_err(|e| StoreError::io("open", path, e))?;
     let metadata = file.metadata().map_err(|e| StoreError::io("look at", path, e))?;
     if !metadata.is_file() {
@@ -298,7 +298,7 @@ fn overlay_of(path: &Path) -> Result<Overlay, StoreError> {
 }
 
 /// Reads all records and checks that they are consistent.
-fn read(transaction: &ReadTransaction, path: &Path) -> Result<Restored, StoreError> {
+fn read(transaction: &ReadTransaction, path: &Path) -> Result<StoredState, StoreError> {
     let table_trouble = |e: TableError| match e {
         TableError::Storage(e) => StoreError::engine("read", path, e),
         // The tables are missing or belong to another program: it is a redb file, but not one that discod wrote.
@@ -344,7 +344,7 @@ fn read(transaction: &ReadTransaction, path: &Path) -> Result<Restored, StoreErr
         last = Some(index);
         entries.push(LogRecord { index, bytes: bytes.value().to_vec() });
     }
-    Ok(Restored { member, snapshot, entries, hard_state: value(HARD_STATE)? })
+    Ok(StoredState { member, snapshot, entries, hard_state: value(HARD_STATE)? })
 }
 
 /// The data stored about a snapshot besides its pieces: index, length of the data, metadata.

@@ -4,7 +4,7 @@
 //! take, and the freed ones would only go back to those. So this file also keeps its blocks for as long as room is short.
 
 use disco_model::base::limits::DISK_RESERVE_BYTES;
-use disco_os::{free_space, reserve::Reserve};
+use disco_os::{free_space, reserve::DiskReserve};
 use redb::{BackendError, DatabaseError, StorageBackend, backends::FileBackend};
 use rustix::fs::{FallocateFlags, fallocate};
 use std::{
@@ -16,20 +16,20 @@ use std::{
 };
 
 #[derive(Debug)]
-pub(super) struct Reserved {
+pub(super) struct ReservingFile {
     inner: FileBackend,
     file: File,
     /// The length that redb has set. The file may have a former, greater one, as after a crash while it shrinks.
     length: AtomicU64,
     /// For a file system that copies on write, and so needs new blocks anyway.
-    reserve: Reserve,
+    reserve: DiskReserve,
 }
 
-impl Reserved {
-    pub(super) fn open(path: &Path) -> Result<Reserved, DatabaseError> {
+impl ReservingFile {
+    pub(super) fn open(path: &Path) -> Result<ReservingFile, DatabaseError> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        let (length, reserve) = (file.metadata()?.len().into(), Reserve::of(path.parent().unwrap_or(path)));
-        let reserved = Reserved { inner: FileBackend::new(file.try_clone()?)?, file, length, reserve };
+        let (length, reserve) = (file.metadata()?.len().into(), DiskReserve::of(path.parent().unwrap_or(path)));
+        let reserved = ReservingFile { inner: FileBackend::new(file.try_clone()?)?, file, length, reserve };
         reserved.allocate();
         Ok(reserved)
     }
@@ -55,7 +55,7 @@ impl Reserved {
     }
 }
 
-impl StorageBackend for Reserved {
+impl StorageBackend for ReservingFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.length.load(Relaxed))
     }

@@ -1,7 +1,7 @@
 //! The store has its own thread, so that a slow disk does not delay heartbeats.
 
 use super::{Store, StoreError};
-use disco_model::io::Batch;
+use disco_model::io::StorageBatch;
 use std::{
     io,
     sync::mpsc::{SyncSender, sync_channel},
@@ -16,7 +16,7 @@ const STACK_BYTES: usize = 512 * 1024;
 
 /// Sends batches to the store's thread. Dropping the handle waits until all sent batches are written, and closes the store.
 pub struct StoreHandle {
-    jobs: Option<SyncSender<(u64, Batch)>>,
+    jobs: Option<SyncSender<(u64, StorageBatch)>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -26,7 +26,7 @@ pub struct StoreHandle {
 /// # Errors
 /// The thread cannot be started.
 pub fn spawn(mut store: Store, completion: Box<dyn Fn(Result<u64, StoreError>) + Send>) -> io::Result<StoreHandle> {
-    let (jobs, incoming) = sync_channel::<(u64, Batch)>(WAITING_MAX);
+    let (jobs, incoming) = sync_channel::<(u64, StorageBatch)>(WAITING_MAX);
     let work = move || {
         for (number, batch) in incoming {
             match store.write(&batch) {
@@ -42,7 +42,7 @@ pub fn spawn(mut store: Store, completion: Box<dyn Fn(Result<u64, StoreError>) +
 impl StoreHandle {
     /// Sends a batch to the store. Waits only if two batches are already outstanding. After a failure, batches are ignored:
     /// `completion` has already reported the failure.
-    pub fn persist(&self, number: u64, batch: Batch) {
+    pub fn persist(&self, number: u64, batch: StorageBatch) {
         if let Some(jobs) = &self.jobs {
             // Sending fails only if the thread has ended, and the thread reports its failure before it ends.
             let _ = jobs.send((number, batch));

@@ -4,19 +4,19 @@
 use super::task::Task;
 use disco_model::{
     network::{
-        ingress::{IngressTable, Route, ServedCertificate, VisitorLoad},
+        ingress::{IngressRoute, IngressTable, ServedCertificate, VisitorLoad},
         public::PublicName,
     },
     projects::secret::SecretValue,
-    services::{runner::Resident, task::TaskNumber},
+    services::{runner::ResidentProcess, task::TaskNumber},
 };
 use disco_net::{
-    ingress::{Batch, Count, Message, Seen, Wanted},
-    links::{Visit, Visited},
+    ingress::{Message, ReceivedSockets, RequestCount, RequestFilter, RequestPage},
+    links::{UpstreamReply, UpstreamRequest},
 };
 use disco_os::{
     descriptor, frame,
-    resident::{Home, Rank},
+    resident::{ProcessFiles, ProcessRole},
 };
 use futures_lite::future::block_on;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, pki_types::ServerName};
@@ -52,9 +52,15 @@ impl<S: Read + Write> Stream for S {}
 impl Rig {
     pub fn new() -> Rig {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let home = Home { folder: folder.path(), role: Resident::Ingress };
-        home.start(Rank::Current, Path::new(env!("CARGO_BIN_EXE_discod")), "program", Path::new(""), disco_os::syscall::effective_uid())
-            .expect("the process starts");
+        let home = ProcessFiles { folder: folder.path(), role: ResidentProcess::Ingress };
+        home.start(
+            ProcessRole::Current,
+            Path::new(env!("CARGO_BIN_EXE_discod")),
+            "program",
+            Path::new(""),
+            disco_os::syscall::effective_uid(),
+        )
+        .expect("the process starts");
         let daemon = UnixStream::connect(home.current()).expect("the process listens");
         let names = ["example.org", "www.example.org", "closed.example.org"].map(str::to_owned);
         let key = rcgen::KeyPair::generate().expect("ring makes keys");
@@ -92,7 +98,7 @@ impl Rig {
     }
 
     /// Waits until the ingress process has handled all earlier messages.
-    pub fn look(&self) -> Seen {
+    pub fn look(&self) -> ReceivedSockets {
         self.tell(&Message::Look);
         block_on(frame::receive(&mut &self.daemon)).expect("the process answers").expect("the process runs")
     }
@@ -106,8 +112,8 @@ impl Rig {
     }
 
     /// Returns the recent requests that the ingress process has recorded, and its request counters.
-    pub fn requests(&self) -> (Batch, Vec<Count>) {
-        (self.ask(&Message::Requests(Wanted { service: "web".into(), ..Wanted::default() })), self.ask(&Message::Counts))
+    pub fn requests(&self) -> (RequestPage, Vec<RequestCount>) {
+        (self.ask(&Message::Requests(RequestFilter { service: "web".into(), ..RequestFilter::default() })), self.ask(&Message::Counts))
     }
 
     pub fn load(&self) -> VisitorLoad {
@@ -130,16 +136,16 @@ impl Rig {
         thread::spawn(move || {
             let serve = || -> io::Result<()> {
                 let answer = Async::new(UnixStream::from(block_on(descriptor::receive(&ours))?))?;
-                let visit: Visit = block_on(frame::receive(&mut &ours))?.ok_or(io::ErrorKind::UnexpectedEof)?;
+                let visit: UpstreamRequest = block_on(frame::receive(&mut &ours))?.ok_or(io::ErrorKind::UnexpectedEof)?;
                 let known = tasks.lock().expect("no test panics with it").clone();
                 let wanted = known.iter().filter(|task| visit.wanted == Some(number(task)));
                 let found = wanted.chain(&known).find_map(|task| Some((number(task), TcpStream::connect(task).ok()?)));
                 match found {
                     Some((task, stream)) => {
-                        block_on(frame::send(&mut &answer, &Visited::Direct { task: Some(task) }))?;
+                        block_on(frame::send(&mut &answer, &UpstreamReply::Direct { task: Some(task) }))?;
                         block_on(descriptor::send(&answer, stream))
                     }
-                    None => block_on(frame::send(&mut &answer, &Visited::Refused("no task".into()))),
+                    None => block_on(frame::send(&mut &answer, &UpstreamReply::Refused("no task".into()))),
                 }
             };
             while serve().is_ok() {}
@@ -155,10 +161,10 @@ impl Rig {
         self.serve_with(tasks, |_| {});
     }
 
-    pub fn serve_with(&self, tasks: &[SocketAddr], change: impl FnOnce(&mut Vec<Route>)) {
+    pub fn serve_with(&self, tasks: &[SocketAddr], change: impl FnOnce(&mut Vec<IngressRoute>)) {
         *self.tasks.lock().expect("no test panics with it") = tasks.to_vec();
         let name = |text: &str| PublicName::parse(text).expect("a public name");
-        let route = |text: &str, logins: Option<&str>| Route {
+        let route = |text: &str, logins: Option<&str>| IngressRoute {
             options: None,
             auth_tasks: None,
             has_default_timeout: false,

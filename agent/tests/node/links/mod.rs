@@ -4,25 +4,25 @@ mod status;
 
 use agent::drivers::{
     api::Api,
-    images::{Images, Setting},
+    images::{ImageSettings, Images},
     inbox,
     inbox::{Inbox, ReplicaHandle},
     peers::Peers,
     programs::ProgramStore,
-    runtime::{Place, Runtime},
+    runtime::{RunnerLocation, TaskRuntime},
 };
 use disco_model::{
     base::ids::{ClusterId, MemberId, NodeId},
-    io::{Access, Clocks, Input, Keyring},
-    query::{Answer, ManagerAddress, Peer, Report, View},
+    io::{AllowedCallers, ClockReadings, Input, Keyring},
+    query::{Answer, ManagerAddress, ManagerContact, NodeReport, QueryResult},
     services::{
         runner::NodeInfo,
         service::ServiceSpec,
-        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use disco_net::{ingress::Ingress, links, links::Links};
-use disco_pki::{Authority, CallerVerifier, Expected, Trust};
+use disco_pki::{Authority, CallerVerifier, ExpectedServer, TlsTrust};
 use futures_lite::FutureExt;
 use proto::{Listener, ServerLimits, Spawner};
 use status::status;
@@ -39,11 +39,11 @@ const SEAT: MemberId = MemberId(7);
 struct End {
     node: NodeId,
     key: Vec<u8>,
-    trust: Arc<Trust>,
+    trust: Arc<TlsTrust>,
     replica: ReplicaHandle,
     inbox: Inbox,
     peers: Peers,
-    runtime: Runtime,
+    runtime: TaskRuntime,
     /// The keys that the node holds if it is a manager.
     keyring: Keyring,
     /// The events that the runtime reports.
@@ -56,7 +56,7 @@ impl End {
         let secret = disco_pki::new_key();
         let key = disco_pki::public_key(&secret).expect("the authority was just created");
         let node = disco_pki::node_of(&key);
-        let trust = Trust::new();
+        let trust = TlsTrust::new();
         let certificate = authority.sign_node(node, &key, 1_700_000_000_000).expect("a key has 32 bytes");
         trust.install(&certificate, &secret, authority.certificate()).expect("the key belongs to the certificate");
         let (replica, inbox) = inbox::open();
@@ -73,13 +73,13 @@ impl End {
             volumes_device: None,
             share: Default::default(),
         };
-        let place = Place {
+        let place = RunnerLocation {
             tasks: folder.path().join("tasks"),
             logs: folder.path().join("logs"),
             program: env!("CARGO_BIN_EXE_discod").into(),
             service: None,
         };
-        let setting = Setting {
+        let setting = ImageSettings {
             folder: folder.path().join("images"),
             program: place.program.clone(),
             authorities: None,
@@ -87,7 +87,7 @@ impl End {
             mirrors: Vec::new(),
         };
         let images = Images::open(setting).expect("the folder can be created");
-        let runtime = Runtime::start(place, at, images, spawner, report).expect("the folder can be created");
+        let runtime = TaskRuntime::start(place, at, images, spawner, report).expect("the folder can be created");
         let keyring = Keyring { ca_key: authority.key(), join_key: vec![2; 32], secrets_key: vec![3; 32], epoch: 0, next: None };
         End { node, key, trust, replica, inbox, peers, runtime, keyring, tasks, _folder: folder }
     }
@@ -96,8 +96,13 @@ impl End {
     fn serve(&self, spawner: &Spawner, at: SocketAddr, caller: &End, manager: bool) -> (SocketAddr, smol::Task<()>) {
         let callers = CallerVerifier::new(ClusterId(1), self.trust.clone(), 0);
         let folder = self._folder.path().to_owned();
-        let place =
-            links::Place { node: self.node, host: "127.0.0.1".into(), runner: folder.join("runner.sock"), folder, is_service: false };
+        let place = links::ProcessSetup {
+            node: self.node,
+            host: "127.0.0.1".into(),
+            runner: folder.join("runner.sock"),
+            folder,
+            is_service: false,
+        };
         let links = Links::new(place, spawner);
         let ingress = Ingress::new(links.clone(), spawner);
         let (logs, runner, images, links, ingress) =
@@ -119,10 +124,10 @@ impl End {
                 copies: self._folder.path().join("copies"),
             },
         );
-        api.authorizer.learn(Arc::new(Access {
+        api.authorizer.learn(Arc::new(AllowedCallers {
             nodes: vec![(caller.node, caller.key.clone(), manager)],
             removed: vec![],
-            ..Access::default()
+            ..AllowedCallers::default()
         }));
         let limits = ServerLimits::default();
         let listener = Listener::tcp(at, self.trust.server_tls()).expect("the address is free");
@@ -139,7 +144,7 @@ impl End {
         self.runtime.carry_out(TaskCall::Start { order: Box::new(order), restarts: 0, secrets: Default::default() });
         loop {
             if let Ok(Input::Task { event: TaskEvent::Ended(exit), .. }) = self.tasks.recv().await {
-                return assert_eq!(exit, Exit::Code(0));
+                return assert_eq!(exit, ProcessExit::Code(0));
             }
         }
     }
@@ -156,7 +161,7 @@ impl End {
     async fn send_until_heard(&self, to: &End, address: SocketAddr) {
         let deadline = Instant::now() + BOUND;
         loop {
-            self.peers.send(to.node, &address.to_string(), SEAT, vec![b"again".to_vec()], Clocks::default());
+            self.peers.send(to.node, &address.to_string(), SEAT, vec![b"again".to_vec()], ClockReadings::default());
             let pause = async {
                 async_io::Timer::after(Duration::from_millis(50)).await;
                 None
@@ -187,7 +192,7 @@ fn messages_arrive_in_order_and_with_the_sender_from_the_certificate() {
     play(async |spawner, here, there| {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, true);
         for number in 0..5u8 {
-            here.peers.send(there.node, &address.to_string(), SEAT, vec![vec![number], vec![number, number]], Clocks::default());
+            here.peers.send(there.node, &address.to_string(), SEAT, vec![vec![number], vec![number, number]], ClockReadings::default());
         }
         for number in 0..5u8 {
             let Input::Raft { from, to, messages, .. } = there.heard().await else { panic!("expected Raft messages") };
@@ -243,7 +248,7 @@ async fn cuttable(at: SocketAddr, behind: SocketAddr, spawner: &Spawner) -> (Soc
 fn an_address_without_a_node_is_unreachable_at_once() {
     play(async |_, here, there| {
         let asked = Instant::now();
-        here.peers.send(there.node, "127.0.0.1:1", SEAT, vec![b"hello".to_vec()], Clocks::default());
+        here.peers.send(there.node, "127.0.0.1:1", SEAT, vec![b"hello".to_vec()], ClockReadings::default());
         assert!(matches!(here.heard().await, Input::Unreachable { node } if node == there.node));
         println!("unreachable after {:?}", asked.elapsed());
     });
@@ -254,7 +259,7 @@ fn another_node_at_the_address_of_a_peer_receives_no_messages() {
     play(async |spawner, here, there| {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, true);
         let expected = NodeId(42);
-        here.peers.send(expected, &address.to_string(), SEAT, vec![b"secret".to_vec()], Clocks::default());
+        here.peers.send(expected, &address.to_string(), SEAT, vec![b"secret".to_vec()], ClockReadings::default());
         assert!(matches!(here.heard().await, Input::Unreachable { node } if node == expected));
         assert!(there.inbox.try_next().is_none());
     });
@@ -262,7 +267,7 @@ fn another_node_at_the_address_of_a_peer_receives_no_messages() {
 
 #[test]
 fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
-    let report = |node| Report {
+    let report = |node| NodeReport {
         node,
         boot: 1,
         applied: 0,
@@ -298,7 +303,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         log: Default::default(),
         leader: there.node,
         leader_address: address.to_owned(),
-        managers: vec![Peer { node: there.node, address: address.to_owned(), public_key: there.key.clone() }],
+        managers: vec![ManagerContact { node: there.node, address: address.to_owned(), public_key: there.key.clone() }],
         removed: vec![],
         orders: Box::default(),
         authorities: Default::default(),
@@ -348,7 +353,7 @@ fn a_worker_cannot_assign_seats_and_its_raft_messages_are_dropped() {
     play(async |spawner, here, there| {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, false);
         let address = address.to_string();
-        here.peers.send(there.node, &address, SEAT, vec![b"vote for me".to_vec()], Clocks::default());
+        here.peers.send(there.node, &address, SEAT, vec![b"vote for me".to_vec()], ClockReadings::default());
         assert!(matches!(here.heard().await, Input::Unreachable { .. }));
         let keyring = Keyring { ca_key: vec![1], join_key: vec![2], secrets_key: vec![3], epoch: 0, next: None };
         here.peers.add_member(there.node, &address, SEAT, &keyring);
@@ -369,7 +374,7 @@ fn a_slow_peer_uses_a_queue_of_limited_size() {
         let mut sent = 0;
         while dropped == 0 {
             assert!(sent < 1000, "64 MB were queued for a peer that reads nothing");
-            here.peers.send(there.node, &address, SEAT, vec![vec![0; 64 * 1024]], Clocks::default());
+            here.peers.send(there.node, &address, SEAT, vec![vec![0; 64 * 1024]], ClockReadings::default());
             sent += 1;
             smol::future::yield_now().await;
             while let Some(input) = here.inbox.try_next() {
@@ -394,13 +399,13 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
         let channel = proto::Channel::tcp(
             spawner.clone(),
             address.to_string(),
-            there.trust.client_tls(Expected::Node(here.node)),
+            there.trust.client_tls(ExpectedServer::Node(here.node)),
             Default::default(),
         );
         let replica = async {
             loop {
                 if let Some(Input::Request { ticket, .. }) = here.inbox.next().await {
-                    here.replica.answer(ticket, Answer::Read { index: 1, view: View::Status(Box::new(status(&places))) });
+                    here.replica.answer(ticket, Answer::Read { index: 1, view: QueryResult::Status(Box::new(status(&places))) });
                 }
             }
         };

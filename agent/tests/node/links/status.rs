@@ -7,7 +7,7 @@ use disco_model::{
     services::{
         service::ServiceSpec,
         service_record::{Rollout, ServiceRecord},
-        task::{TaskNumber, TaskRecord, TaskSeen, TaskState},
+        task::{TaskNumber, TaskRecord, TaskReport, TaskState},
     },
 };
 
@@ -41,7 +41,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
     };
     let task = |(at, (node, _)): (usize, &(NodeId, String))| {
         let number = TaskNumber(at as u64 + 1);
-        let seen = TaskSeen { state: TaskState::Running, pid: 1, ..TaskSeen::pending(number) };
+        let seen = TaskReport { state: TaskState::Running, pid: 1, ..TaskReport::pending(number) };
         TaskRecord {
             number,
             service: "web".into(),

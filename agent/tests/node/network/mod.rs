@@ -5,12 +5,12 @@ mod rig;
 use disco_model::{
     base::ids::{ClusterId, TaskNumber},
     network::{
-        link::{Caller, Endpoint, LinkTable, Relay, Target},
-        switch::Traffic,
-        table::{Address, Member, NetworkLimit, NetworkTable, Peer, Seat},
+        link::{AllowedCaller, LinkDestination, LinkTable, RelayNode, TaskEndpoint},
+        switch::ConnectionCounts,
+        table::{Ipv4Address, NetworkLimit, NetworkPeer, NetworkService, NetworkTable, TaskAddress},
     },
 };
-use disco_net::links::{Visit, Visited};
+use disco_net::links::{UpstreamReply, UpstreamRequest};
 use disco_os::{descriptor, frame, syscall};
 use disco_pki::Authority;
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
@@ -35,7 +35,7 @@ enum Message {
     #[n(3)]
     Visits,
     #[n(33)]
-    Call(#[n(0)] TaskNumber, #[n(1)] Address, #[n(2)] u16),
+    Call(#[n(0)] TaskNumber, #[n(1)] Ipv4Address, #[n(2)] u16),
 }
 
 fn play<const N: usize>(play: impl AsyncFnOnce(&Spawner, [Node; N]) -> io::Result<()>) {
@@ -48,21 +48,30 @@ fn play<const N: usize>(play: impl AsyncFnOnce(&Spawner, [Node; N]) -> io::Resul
     smol::block_on(spawner.0.run(play(&spawner, nodes).or(late))).expect("the sockets work");
 }
 
-fn seat(node: usize) -> Address {
-    Address(RANGE + 0x402 + 16 * node as u32)
+fn seat(node: usize) -> Ipv4Address {
+    Ipv4Address(RANGE + 0x402 + 16 * node as u32)
 }
 
 /// The table of node `here`. Node N runs task N of the service `sN`, and all services share a network.
 fn table(nodes: &[Node], here: usize, change: impl FnOnce(&mut NetworkTable)) -> LinkTable {
-    let address = |node: usize| Address(RANGE + 1 + node as u32);
+    let address = |node: usize| Ipv4Address(RANGE + 1 + node as u32);
     let mut network = NetworkTable { own: address(here), ..NetworkTable::default() };
     for (at, node) in nodes.iter().enumerate() {
-        let seats = vec![Seat { task: TaskNumber(at as u64), node: node.id, address: seat(at), is_direct: true, ..Seat::default() }];
+        let seats =
+            vec![TaskAddress { task: TaskNumber(at as u64), node: node.id, address: seat(at), is_direct: true, ..TaskAddress::default() }];
         let networks = [("all".into(), vec![format!("s{at}")])].into();
-        let member =
-            Member { blocks: vec![seat(at).block()], seats, takers: vec![seat(at)], networks, is_internal: true, ..Member::default() };
+        let member = NetworkService {
+            blocks: vec![seat(at).block()],
+            seats,
+            takers: vec![seat(at)],
+            networks,
+            is_internal: true,
+            ..NetworkService::default()
+        };
         network.members.insert(format!("s{at}"), member);
-        network.peers.extend((at != here).then(|| (node.id, Peer { address: address(at), at: node.at.to_string(), is_lost: false })));
+        network
+            .peers
+            .extend((at != here).then(|| (node.id, NetworkPeer { address: address(at), at: node.at.to_string(), is_lost: false })));
     }
     change(&mut network);
     LinkTable { network: Some(network), ..LinkTable::default() }
@@ -121,7 +130,7 @@ fn packets_reach_nodes_that_accept_no_connections() {
         nodes[0].links.set(LinkTable { connects: hidden.clone(), ..table(&nodes, 0, |_| {}) });
         for at in [1, 2] {
             nodes[at].accepting = None;
-            let relay = Some(Relay { node, address: address.clone(), leads_to: hidden.clone() });
+            let relay = Some(RelayNode { node, address: address.clone(), leads_to: hidden.clone() });
             nodes[at].links.set(LinkTable { calls: [(node, address.clone())].into(), relay, ..table(&nodes, at, |_| {}) });
         }
         for (from, to) in [(0, 1), (2, 0), (1, 2), (2, 1)] {
@@ -142,7 +151,12 @@ fn a_lost_node_keeps_its_seats_only_while_a_lane_leads_there() {
         pass(&nodes, 0, 1, 100).await?;
         until_seats([1, 1, 0]).await;
 
-        let traffic = |(from, to)| Traffic { from: Some(seat(from).block()), to: seat(to).block(), opened: 7, ..Traffic::default() };
+        let traffic = |(from, to)| ConnectionCounts {
+            from: Some(seat(from).block()),
+            to: seat(to).block(),
+            opened: 7,
+            ..ConnectionCounts::default()
+        };
         *nodes[0].runner.traffic.lock().expect("no test panics with it") = [(0, 1), (0, 2), (1, 0)].map(traffic).into();
         let facts = nodes[0].links.facts().await?;
         let rows = Vec::from_iter(facts.iter().map(|link| (&*link.service, &*link.target, link.opened, link.failing_ms.is_some())));
@@ -163,9 +177,17 @@ fn a_large_pool_leaves_the_sites_up() {
         syscall::raise_files_max()?;
         let listen = || Async::<TcpListener>::bind(([127, 0, 0, 1], 0));
         let (node, server, relay) = (&nodes[0], listen()?, listen()?);
-        let target = Target { external: Some(server.get_ref().local_addr()?.to_string()), public_ports: vec![80], ..Target::default() };
-        let targets =
-            [("s1".into(), target.clone()), ("site".into(), target.clone()), ("new".into(), Target { is_starting: true, ..target })].into();
+        let target = LinkDestination {
+            external: Some(server.get_ref().local_addr()?.to_string()),
+            public_ports: vec![80],
+            ..LinkDestination::default()
+        };
+        let targets = [
+            ("s1".into(), target.clone()),
+            ("site".into(), target.clone()),
+            ("new".into(), LinkDestination { is_starting: true, ..target }),
+        ]
+        .into();
         node.links.set(LinkTable { targets, ingress: vec!["site".into(), "new".into()], ..table(&nodes, 0, |_| {}) });
         node.until_ordered(|_| true).await;
         let mut pool = Vec::new();
@@ -177,8 +199,11 @@ fn a_large_pool_leaves_the_sites_up() {
             called.read_exact(&mut [0]).await?;
             pool.push((caller, called));
         }
-        for (target, expected) in [("site", Visited::Direct { task: None }), ("new", Visited::Refused("no task is healthy yet".into()))] {
-            let ((mut ours, theirs), visit) = (Async::<UnixStream>::pair()?, Visit { target: target.into(), port: 80, wanted: None });
+        for (target, expected) in
+            [("site", UpstreamReply::Direct { task: None }), ("new", UpstreamReply::Refused("no task is healthy yet".into()))]
+        {
+            let ((mut ours, theirs), visit) =
+                (Async::<UnixStream>::pair()?, UpstreamRequest { target: target.into(), port: 80, wanted: None });
             descriptor::send_with(&node.tell(&Message::Visits).await?, theirs, &frame::framed(&visit)?).await?;
             assert_eq!(frame::receive(&mut ours).await?, Some(expected));
         }
@@ -202,33 +227,42 @@ fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task
             let _serving = spawner.0.spawn(async move { while server.accept().await.is_ok() {} });
             let endpoint = |at: usize| {
                 let (task, node, address) = (TaskNumber(at as u64), nodes[at].id, nodes[at].at.to_string());
-                Endpoint { task, node, address, ports: [(80, port)].into(), own_network: false, routed: None }
+                TaskEndpoint { task, node, address, ports: [(80, port)].into(), own_network: false, routed: None }
             };
-            let target = |first| Target { endpoints: (first..2).map(endpoint).collect(), public_ports: vec![80], ..Target::default() };
+            let target = |first| LinkDestination {
+                endpoints: (first..2).map(endpoint).collect(),
+                public_ports: vec![80],
+                ..LinkDestination::default()
+            };
             for (at, node) in nodes.iter().enumerate() {
                 let (targets, ingress) =
                     ([("both".into(), target(0)), ("far".into(), target(1))].into(), vec!["both".into(), "far".into()]);
-                let callers = ["both", "far"].map(|target| Caller { service: String::new(), target: target.into(), nodes: vec![] }).into();
+                let callers =
+                    ["both", "far"].map(|target| AllowedCaller { service: String::new(), target: target.into(), nodes: vec![] }).into();
                 node.links.set(LinkTable { targets, ingress, callers, ..table(&nodes, at, |_| {}) });
                 node.until_ordered(|_| true).await;
             }
             let (links, mut open) = (nodes[0].tell(&Message::Visits).await?, Vec::new());
             // Of 250 places, each service gets seven eighths of those that are left.
             for (target, count, relayed, others) in
-                [("both", 3_000, 219, Visited::Direct { task: Some(TaskNumber(0)) }), ("far", 100, 28, Visited::Full)]
+                [("both", 3_000, 219, UpstreamReply::Direct { task: Some(TaskNumber(0)) }), ("far", 100, 28, UpstreamReply::Full)]
             {
                 let (visit, mut answers) =
-                    (frame::framed(&Visit { target: target.into(), port: 80, wanted: Some(TaskNumber(1)) })?, Vec::new());
+                    (frame::framed(&UpstreamRequest { target: target.into(), port: 80, wanted: Some(TaskNumber(1)) })?, Vec::new());
                 for _ in 0..count {
                     let (ours, theirs) = Async::<UnixStream>::pair()?;
                     descriptor::send_with(&links, theirs, &visit).await?;
                     open.push(ours);
                 }
                 for mut ours in &open[open.len() - count..] {
-                    answers.push(frame::receive::<Visited>(&mut ours).await?);
+                    answers.push(frame::receive::<UpstreamReply>(&mut ours).await?);
                 }
                 answers.retain(|answer| answer.as_ref() != Some(&others));
-                assert_eq!(answers, vec![Some(Visited::Relayed { task: Some(TaskNumber(1)) }); relayed], "{target}, node {small} is small");
+                assert_eq!(
+                    answers,
+                    vec![Some(UpstreamReply::Relayed { task: Some(TaskNumber(1)) }); relayed],
+                    "{target}, node {small} is small"
+                );
             }
             Ok(())
         });

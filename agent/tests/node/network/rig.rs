@@ -2,13 +2,13 @@
 
 use disco_model::{
     base::ids::NodeId,
-    network::switch::{SwitchOrder, Traffic},
-    services::runner::{LinkAnswer, LinkRequest, Request, Resident},
+    network::switch::{ConnectionCounts, SwitchOrder},
+    services::runner::{LinkAnswer, LinkRequest, Request, ResidentProcess},
 };
-use disco_net::links::{Links, Place};
+use disco_net::links::{Links, ProcessSetup};
 use disco_os::{
     descriptor, frame,
-    resident::{Home, Rank},
+    resident::{ProcessFiles, ProcessRole},
     syscall,
 };
 use disco_pki::{Authority, KeyFiles};
@@ -50,7 +50,7 @@ pub struct Runner {
     pub names: UdpSocket,
     others: [OwnedFd; 4],
     pub order: Mutex<Option<SwitchOrder>>,
-    pub traffic: Mutex<Vec<Traffic>>,
+    pub traffic: Mutex<Vec<ConnectionCounts>>,
     /// Whether `discod links` gets so little memory that it has only 500 places.
     pub is_small: AtomicBool,
 }
@@ -64,7 +64,7 @@ impl Node {
         let certificate = authority.sign_node(id, &key, 1_700_000_000_000).expect("a key has 32 bytes");
         KeyFiles::new(&folder).save_certificates(&certificate, authority.certificate()).expect("the folder is ours");
         let place =
-            Place { node: id, host: host.to_string(), runner: folder.join("runner.sock"), folder: folder.clone(), is_service: true };
+            ProcessSetup { node: id, host: host.to_string(), runner: folder.join("runner.sock"), folder: folder.clone(), is_service: true };
         let (links, port) = (Links::new(place, spawner), Async::<TcpListener>::bind((host, 0))?);
         let (at, taking) = (port.get_ref().local_addr()?, links.clone());
         let accepting = Some(spawner.0.spawn(async move {
@@ -128,13 +128,14 @@ impl Runner {
         let Some(Request::Link(request)) = frame::receive(&mut &stream).await? else { return Ok(()) };
         let answer = match request {
             LinkRequest::Begin { runner, .. } => {
-                let (home, program) = (Home { folder: &self.folder, role: Resident::Links }, Path::new(env!("CARGO_BIN_EXE_discod")));
+                let (home, program) =
+                    (ProcessFiles { folder: &self.folder, role: ResidentProcess::Links }, Path::new(env!("CARGO_BIN_EXE_discod")));
                 let small = self.folder.join("small");
                 // Written by a child, so that no fork of this process holds it open.
                 let write = r#"printf '#!/bin/sh\nulimit -d 32000; exec "%s" "$@"' "$1" >"$0"; chmod +x "$0""#;
                 std::process::Command::new("sh").args(["-c", write]).args([&small, program]).status()?;
                 let program = if self.is_small.load(Ordering::Relaxed) { &small } else { program };
-                home.start(Rank::Current, program, "program", Path::new(&runner), syscall::effective_uid())?;
+                home.start(ProcessRole::Current, program, "program", Path::new(&runner), syscall::effective_uid())?;
                 LinkAnswer::Done
             }
             LinkRequest::Traffic => LinkAnswer::Traffic(self.traffic.lock().expect("no test panics with it").clone()),

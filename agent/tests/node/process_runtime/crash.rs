@@ -6,7 +6,7 @@ use disco_model::{
     io::Input,
     services::{
         runner::RUNNER_PID,
-        task::{Exit, TaskEvent},
+        task::{ProcessExit, TaskEvent},
     },
 };
 use disco_os::{
@@ -17,7 +17,7 @@ use disco_os::{
 use disco_runner::{
     end_recorded,
     record::all_in,
-    task_logs::{file::LogFile, lines::Wanted},
+    task_logs::{file::LogFile, lines::LineFilter},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -168,10 +168,10 @@ fn tasks_outlive_a_killed_daemon_and_are_found_with_their_pids() {
         if matches!(third, (3, TaskEvent::Up { .. })) {
             third = rig.event().await;
         }
-        assert_eq!(third, (3, TaskEvent::Ended(Exit::Signal(15))), "the runner must know how the task ended");
-        assert_eq!(rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await.len(), 3);
+        assert_eq!(third, (3, TaskEvent::Ended(ProcessExit::Signal(15))), "the runner must know how the task ended");
+        assert_eq!(rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await.len(), 3);
         for number in [1, 2] {
-            assert_eq!(rig.stop(number, 15, 5_000).await, Exit::Signal(15));
+            assert_eq!(rig.stop(number, 15, 5_000).await, ProcessExit::Signal(15));
         }
     });
     assert!(pids.iter().all(|pid| !lives(*pid)));
@@ -204,10 +204,10 @@ fn tasks_outlive_a_killed_runner_and_lose_no_output() {
                 other => panic!("task 2 should have ended: {other:?}"),
             }
         };
-        assert!([Exit::Code(7), Exit::Unknown].contains(&exit), "{exit:?}");
+        assert!([ProcessExit::Code(7), ProcessExit::Unknown].contains(&exit), "{exit:?}");
         rig.line(1, |line| line == "done");
         assert!(lives(pid), "the task must run in the same process");
-        let lines = rig.lines(Wanted { service: "web".into(), task: "1".into(), ..Wanted::default() }).await;
+        let lines = rig.lines(LineFilter { service: "web".into(), task: "1".into(), ..LineFilter::default() }).await;
         let expected: Vec<String> = (0..20000).map(|number| format!("line {number}")).chain(["done".to_owned()]).collect();
         assert!(lines.iter().map(|line| String::from_utf8_lossy(&line.text).into_owned()).eq(expected), "{} lines", lines.len());
         rig.stop(1, 15, 5_000).await;
@@ -295,7 +295,7 @@ fn a_hundred_megabytes_arrive_whole_while_daemons_and_runners_are_killed() {
         assert_eq!(length(), bytes);
         let kept = || length() - log.begin().expect("the log can be read");
         until("the log to be shortened", BOUND, || (kept() <= limits::TASK_LOG_BYTES_MAX).then_some(()));
-        let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
+        let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
         let numbers: Vec<u64> = lines.iter().filter_map(|line| std::str::from_utf8(&line.text).ok()?.parse().ok()).collect();
         assert!(numbers.len() == lines.len() && numbers.last() == Some(&LAST), "{:?}", lines.last());
         assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "a line is missing or repeated");
@@ -313,7 +313,7 @@ fn tasks_of_a_former_node_end_when_the_machine_is_another_node() {
         assert_eq!(rig.found().await, vec![]);
         assert!(words.iter().all(|pid| !lives(pid.parse().expect("a pid"))), "{words:?}");
         rig.start(shell(1, "exit 3")).await;
-        assert_eq!(rig.ended().await, Exit::Code(3));
+        assert_eq!(rig.ended().await, ProcessExit::Code(3));
     });
 }
 
@@ -336,7 +336,7 @@ fn invalid_records_are_set_aside_and_do_not_block_other_tasks() {
     fs::remove_file(tasks.join("3/task")).expect("the disk works");
     testkit::daemon::block_on(async |spawner| {
         let rig = Rig::open(folder.path(), node, &spawner);
-        assert_eq!(rig.event().await, (4, TaskEvent::Ended(Exit::Code(3))), "the runner must keep the exit code of an ended task");
+        assert_eq!(rig.event().await, (4, TaskEvent::Ended(ProcessExit::Code(3))), "the runner must keep the exit code of an ended task");
         assert_eq!(rig.found().await.len(), 1);
     });
     assert!(tasks.join("1.odd").is_dir() && tasks.join("2.odd").is_dir() && !tasks.join("3").exists());

@@ -3,7 +3,7 @@
 use crate::process_runtime::rig::{Ground, Rig, fresh_node, order};
 use disco_model::services::task::TaskEvent;
 use disco_os::syscall;
-use disco_runner::task_logs::lines::Wanted;
+use disco_runner::task_logs::lines::LineFilter;
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
@@ -89,7 +89,7 @@ fn a_hanging_disk_stops_no_task_and_lost_output_is_counted() {
         let [wrote, longest_ms, times] = numbers[..] else { panic!("{last}") };
         // The runtime begins to discard output after 400 ms. The limit below is much higher, to leave a margin for a busy machine.
         assert!(longest_ms < FROZEN.as_millis() as usize * 3 / 4, "{last}");
-        let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
+        let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
         let text: Vec<String> = lines.iter().map(|line| String::from_utf8_lossy(&line.text).into_owned()).collect();
         let missing: usize = text.iter().filter_map(|line| line.strip_prefix("disco: ")?.split(' ').next()?.parse::<usize>().ok()).sum();
         let present = text.iter().filter(|line| line.starts_with(|first: char| first.is_ascii_digit())).count();

@@ -3,7 +3,7 @@
 use crate::process_runtime::rig::{Rig, lives, on_a_node, shell};
 use disco_model::services::{
     runner::{ExecOrder, ExecOutput},
-    task::{Exit, TaskCall, TaskNumber},
+    task::{ProcessExit, TaskCall, TaskNumber},
 };
 use disco_os::syscall::effective_uid;
 use std::{
@@ -13,7 +13,7 @@ use std::{
 use testkit::wait::{BOUND, until};
 
 /// Runs a script beside task 1. Waits for `pause` after each piece of output.
-async fn exec(rig: &Rig, script: &str, user: Option<&str>, pause: Duration) -> io::Result<(String, Exit)> {
+async fn exec(rig: &Rig, script: &str, user: Option<&str>, pause: Duration) -> io::Result<(String, ProcessExit)> {
     let command = ["/bin/sh", "-c", script].map(str::to_owned).into();
     let order =
         ExecOrder { signal: None, task: TaskNumber(1), command, terminal: None, terminal_kind: String::new(), secrets: Default::default() };
@@ -37,10 +37,10 @@ fn a_slow_reader_gets_all_output_of_a_program_that_has_ended() {
         let enlarged = "exec perl -e 'fcntl(STDOUT, 1031, 1 << 20); print 0 x 1000000'";
         for script in ["head -c 1000000 /dev/zero", enlarged, "head -c 1000000 /dev/zero &"] {
             let (output, exit) = exec(&rig, script, None, Duration::from_millis(3)).await.expect("it starts");
-            assert_eq!((output.len(), exit), (1_000_000, Exit::Code(0)), "{script}");
+            assert_eq!((output.len(), exit), (1_000_000, ProcessExit::Code(0)), "{script}");
         }
         let (output, exit) = exec(&rig, "yes &", None, Duration::ZERO).await.expect("it starts");
-        assert!(output.ends_with("is not shown\n") && exit == Exit::Code(0), "endless output must end with a note");
+        assert!(output.ends_with("is not shown\n") && exit == ProcessExit::Code(0), "endless output must end with a note");
     });
 }
 

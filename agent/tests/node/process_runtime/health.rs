@@ -4,9 +4,9 @@ use crate::process_runtime::rig::{Ground, Rig, fresh_node, lives, on_a_node, she
 use disco_model::{
     projects::secret::SecretValue,
     services::{
-        health::{Check, Health, HttpCheck},
+        health::{HealthCheck, HealthSpec, HttpCheck},
         service::PortSpec,
-        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use std::{
@@ -20,15 +20,15 @@ use std::{
 };
 
 /// Returns an order for an idle task that has this health check.
-fn checked(number: u64, check: Check) -> TaskOrder {
+fn checked(number: u64, check: HealthCheck) -> TaskOrder {
     let mut order = shell(number, "exec sleep 1000");
     let quick = Some(200);
-    order.spec.health = Some(Health { check: Some(check), every_ms: quick, timeout_ms: Some(5_000), ..Health::default() });
+    order.spec.health = Some(HealthSpec { check: Some(check), every_ms: quick, timeout_ms: Some(5_000), ..HealthSpec::default() });
     order
 }
 
-fn program(script: &str) -> Check {
-    Check::Command(["/bin/sh", "-c", script].map(str::to_owned).into())
+fn program(script: &str) -> HealthCheck {
+    HealthCheck::Command(["/bin/sh", "-c", script].map(str::to_owned).into())
 }
 
 /// Waits for the next reported result of a check. Returns the reason if the check failed, and `None` if it passed.
@@ -70,7 +70,7 @@ fn a_program_checks_the_task_with_its_environment_and_repeated_passes_are_not_re
         }
         fs::remove_file(&file).expect("the disk works");
         assert_eq!(result(&rig).await, missing);
-        assert_eq!(rig.stop(1, 15, 5_000).await, Exit::Signal(15));
+        assert_eq!(rig.stop(1, 15, 5_000).await, ProcessExit::Signal(15));
     });
 }
 
@@ -90,7 +90,7 @@ fn a_check_that_hangs_is_killed_with_everything_it_has_started() {
         assert!(first.len() == 2 && !first.iter().any(|pid| lives(*pid)), "{text}");
 
         // The runner must also kill a check's processes if the task ends during the check.
-        assert_eq!(rig.stop(1, 15, 5_000).await, Exit::Signal(15));
+        assert_eq!(rig.stop(1, 15, 5_000).await, ProcessExit::Signal(15));
         let text = fs::read_to_string(&pids).expect("the check has written it");
         let all: Vec<u32> = text.split_whitespace().map(|pid| pid.parse().expect("a number")).collect();
         while all.iter().any(|pid| lives(*pid)) {
@@ -119,9 +119,13 @@ fn serve(port: u16, answer: &'static str) -> TcpListener {
 fn a_check_connects_to_the_port_that_the_node_chose() {
     on_a_node(async |rig, _| {
         let checks = [
-            (Check::Http(HttpCheck { port: 80, path: "/up".into() }), "HTTP/1.1 204 No Content\r\n\r\n", None),
-            (Check::Http(HttpCheck { port: 80, path: "/up".into() }), "HTTP/1.1 503 Busy\r\n\r\n", Some("/up answers: HTTP/1.1 503 Busy")),
-            (Check::Tcp(80), "", None),
+            (HealthCheck::Http(HttpCheck { port: 80, path: "/up".into() }), "HTTP/1.1 204 No Content\r\n\r\n", None),
+            (
+                HealthCheck::Http(HttpCheck { port: 80, path: "/up".into() }),
+                "HTTP/1.1 503 Busy\r\n\r\n",
+                Some("/up answers: HTTP/1.1 503 Busy"),
+            ),
+            (HealthCheck::Tcp(80), "", None),
         ];
         for (number, (check, answer, expected)) in (1..).zip(checks) {
             let mut order = checked(number, check);
@@ -171,7 +175,7 @@ fn a_paused_task_is_not_checked_and_an_unhealthy_one_ends_as_failed() {
             failure: Some(why.clone()),
             drains: false,
         });
-        assert_eq!(rig.event().await.1, TaskEvent::Failed { exit: Exit::Signal(15), why });
+        assert_eq!(rig.event().await.1, TaskEvent::Failed { exit: ProcessExit::Signal(15), why });
     });
 }
 

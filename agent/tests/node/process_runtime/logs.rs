@@ -4,7 +4,7 @@ use crate::process_runtime::rig::{on_a_node, shell};
 use disco_model::base::limits;
 use disco_runner::task_logs::{
     file::LogFile,
-    lines::{Line, Reader, Wanted},
+    lines::{LineFilter, LogLine, LogReader},
 };
 use std::{
     collections::BTreeSet,
@@ -21,7 +21,7 @@ fn a_log_is_cut_at_a_line_and_has_the_time_of_each_line() {
         let script = format!("i=0; while [ $i -lt {enough} ]; do echo \"$i {line}\"; i=$((i+1)); done; echo done; sleep 1000");
         rig.start(shell(1, &script)).await;
         let log = LogFile::in_folder(&rig.logs.join("1.web"));
-        let tail = async || rig.lines(Wanted { service: "web".into(), tail: 1, ..Wanted::default() }).await;
+        let tail = async || rig.lines(LineFilter { service: "web".into(), tail: 1, ..LineFilter::default() }).await;
         let begun = Instant::now();
         while tail().await.first().is_none_or(|line| line.text != b"done") {
             assert!(begun.elapsed() < BOUND * 3, "the task did not finish writing in time");
@@ -31,11 +31,11 @@ fn a_log_is_cut_at_a_line_and_has_the_time_of_each_line() {
         until("the log to be shortened", BOUND, || (length() <= limits::TASK_LOG_BYTES_MAX).then_some(()));
         let blocks = std::os::unix::fs::MetadataExt::blocks(&fs::metadata(&log.log).expect("the file exists")) * 512;
         assert!(blocks <= limits::TASK_LOG_BYTES_MAX + 64 * 1024, "{blocks} bytes on disk");
-        let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
+        let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
         assert!(lines[0].text.ends_with(line.as_bytes()) && lines[0].text[0].is_ascii_digit(), "the first line must be whole");
         assert!(lines.windows(2).all(|pair| pair[0].at_ms <= pair[1].at_ms), "timestamps must not go backwards");
         let (first, last) = (lines[0].at_ms, lines[lines.len() - 1].at_ms);
-        let since = rig.lines(Wanted { service: "web".into(), since_ms: last, ..Wanted::default() }).await;
+        let since = rig.lines(LineFilter { service: "web".into(), since_ms: last, ..LineFilter::default() }).await;
         assert!(since.len() <= lines.len() && since.iter().all(|line| line.at_ms >= last), "{first} to {last}");
         rig.stop(1, 9, 0).await;
     });
@@ -52,17 +52,18 @@ fn lines_of_several_tasks_come_in_time_order_and_can_be_followed() {
         other.service = "db".into();
         rig.start(other).await;
         rig.ended().await;
-        let text = |lines: Vec<Line>| {
+        let text = |lines: Vec<LogLine>| {
             lines.into_iter().map(|line| format!("{} {}", line.task, String::from_utf8_lossy(&line.text))).collect::<Vec<_>>()
         };
-        let all = text(rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await);
+        let all = text(rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await);
         assert_eq!(all, ["web.1 one", "web.1 rest", "web.2 two", "web.2 rest", "web.3 three", "web.3 rest"]);
         for task in ["web.2", "2"] {
-            let one = rig.lines(Wanted { service: "web".into(), task: task.into(), tail: 1, ..Wanted::default() }).await;
+            let one = rig.lines(LineFilter { service: "web".into(), task: task.into(), tail: 1, ..LineFilter::default() }).await;
             assert_eq!(text(one), ["web.2 rest"]);
         }
-        let mut follower = Reader::open(rig.runtime.logs.clone(), Wanted { service: "web".into(), follow: true, ..Wanted::default() })
-            .expect("the logs can be read");
+        let mut follower =
+            LogReader::open(rig.runtime.logs.clone(), LineFilter { service: "web".into(), follow: true, ..LineFilter::default() })
+                .expect("the logs can be read");
         let tasks: BTreeSet<String> =
             std::iter::from_fn(|| follower.next_line().expect("the process reads its input")).map(|line| line.task).collect();
         assert_eq!(tasks.len(), 3, "the follower must wait for the end of a line");
@@ -87,7 +88,7 @@ fn no_line_is_lost_however_a_program_opens_its_output() {
                       truncate -s 0 /dev/stdout; perl -e 'open my $f, \"+<\", \"/dev/stdout\" or die; print $f \"6\\n\"'; echo 7";
         rig.start(shell(1, script)).await;
         rig.ended().await;
-        let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
+        let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
         let text: Vec<&str> = lines.iter().map(|line| std::str::from_utf8(&line.text).expect("text")).collect();
         let wanted = ["1", "2", "3", "3", "4", "5", "6", "7"];
         assert!(wanted.iter().all(|line| text.contains(line)) && text.iter().filter(|line| **line == "3").count() == 2, "{text:?}");
@@ -103,7 +104,7 @@ fn a_fifo_instead_of_a_log_file_blocks_no_other_log_or_task() {
         until("the task to replace its log", BOUND, || is_fifo().then_some(()));
         rig.start(shell(2, "echo two")).await;
         rig.ended().await;
-        let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
+        let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
         assert_eq!(lines.iter().map(|line| line.text.as_slice()).collect::<Vec<_>>(), [b"two"]);
         rig.stop(1, 9, 0).await;
     });

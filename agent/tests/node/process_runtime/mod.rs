@@ -14,10 +14,10 @@ use disco_model::{
     base::limits,
     services::{
         service::PortSpec,
-        task::{Exit, TaskCall, TaskEvent, TaskNumber},
+        task::{ProcessExit, TaskCall, TaskEvent, TaskNumber},
     },
 };
-use disco_runner::{record::all_in, task_logs::lines::Wanted, tasks::kill::sweep};
+use disco_runner::{record::all_in, task_logs::lines::LineFilter, tasks::kill::sweep};
 use rig::{alone_on_a_node, lives, on_a_node, order, shell};
 use std::{
     fs,
@@ -29,17 +29,21 @@ use testkit::wait::{BOUND, until};
 #[test]
 fn the_reported_end_of_a_task_is_correct() {
     on_a_node(async |rig, _| {
-        let cases =
-            [("exit 0", Exit::Code(0)), ("exit 7", Exit::Code(7)), ("kill -9 $$", Exit::Signal(9)), ("kill -15 $$", Exit::Signal(15))];
+        let cases = [
+            ("exit 0", ProcessExit::Code(0)),
+            ("exit 7", ProcessExit::Code(7)),
+            ("kill -9 $$", ProcessExit::Signal(9)),
+            ("kill -15 $$", ProcessExit::Signal(15)),
+        ];
         for (number, (script, exit)) in (1..).zip(cases) {
             rig.start(shell(number, script)).await;
             assert_eq!(rig.ended().await, exit, "{script}");
         }
         let (pid, _) = rig.start(shell(9, "sleep 1000")).await;
         assert!(lives(pid));
-        assert_eq!(rig.stop(9, 15, 10_000).await, Exit::Signal(15));
+        assert_eq!(rig.stop(9, 15, 10_000).await, ProcessExit::Signal(15));
         assert!(!lives(pid));
-        assert_eq!(rig.stop(9, 15, 10_000).await, Exit::Signal(15), "a repeated stop must report the same end");
+        assert_eq!(rig.stop(9, 15, 10_000).await, ProcessExit::Signal(15), "a repeated stop must report the same end");
     });
 }
 
@@ -51,9 +55,9 @@ fn a_task_has_exactly_the_documented_environment() {
         wanted.spec.env = [("GREETING", "hello"), ("DISCO_TASK", "forged")].map(|(name, value)| (name.into(), value.into())).into();
         wanted.spec.ports = [80, 443].map(|port| PortSpec { port, public: None, udp: port == 443, at: None, scope: None }).into();
         let (_, ports) = rig.start(wanted).await;
-        assert_eq!(rig.ended().await, Exit::Code(0));
+        assert_eq!(rig.ended().await, ProcessExit::Code(0));
         let text: Vec<String> = rig
-            .lines(Wanted { service: "web".into(), ..Wanted::default() })
+            .lines(LineFilter { service: "web".into(), ..LineFilter::default() })
             .await
             .into_iter()
             .map(|line| String::from_utf8_lossy(&line.text).into_owned())
@@ -152,7 +156,7 @@ fn a_program_waits_for_a_port_that_a_closed_connection_keeps() {
         sockopt::set_socket_linger(&client, Some(Duration::ZERO)).expect("it is a TCP socket");
         drop(client);
         assert!(matches!(rig.event().await.1, TaskEvent::Up { .. }));
-        assert_eq!(rig.ended().await, Exit::Code(0));
+        assert_eq!(rig.ended().await, ProcessExit::Code(0));
     });
 }
 
@@ -167,14 +171,14 @@ fn a_task_that_ignores_its_stop_signal_is_killed_with_all_its_processes() {
         let children: Vec<u32> = log.lines().filter_map(|line| line.parse().ok()).collect();
         assert_eq!(children.len(), 3, "{log}");
         let before = Instant::now();
-        assert_eq!(rig.stop(1, 15, 300).await, Exit::Signal(9));
+        assert_eq!(rig.stop(1, 15, 300).await, ProcessExit::Signal(9));
         assert!(before.elapsed() >= Duration::from_millis(300), "the task must get the full stop timeout");
         for child in children.into_iter().chain([pid]) {
             until("all processes of the task have ended", BOUND, || (!lives(child)).then_some(()));
         }
         // This task's first process ends by itself and leaves a child behind.
         rig.start(shell(2, "setsid sleep 1004 & echo $!")).await;
-        assert_eq!(rig.ended().await, Exit::Code(0));
+        assert_eq!(rig.ended().await, ProcessExit::Code(0));
         let left: u32 = rig.line(2, |_| true).parse().expect("a pid");
         assert!(!lives(left), "after `Ended`, all processes of the task must be gone");
     });
@@ -188,8 +192,8 @@ fn a_stop_waits_for_the_program_behind_a_shell() {
         order.spec.env = [("SERVER".to_owned(), server.to_owned())].into();
         rig.start(order).await;
         rig.line(1, |line| line == "ready");
-        assert_eq!(rig.stop(1, 15, 10_000).await, Exit::Signal(15), "the shell must end at once");
-        let lines = rig.lines(Wanted { service: "web".into(), tail: 1, ..Wanted::default() }).await;
+        assert_eq!(rig.stop(1, 15, 10_000).await, ProcessExit::Signal(15), "the shell must end at once");
+        let lines = rig.lines(LineFilter { service: "web".into(), tail: 1, ..LineFilter::default() }).await;
         assert_eq!(lines[0].text, b"saved", "the server must get the full stop timeout");
     });
 }
@@ -210,7 +214,7 @@ fn all_processes_of_a_task_end_even_without_a_cgroup() {
         let left: Vec<&u32> = children.iter().chain([&pid]).filter(|pid| lives(**pid)).collect();
         assert!(children.len() == 2 && left.is_empty(), "{log} {left:?}");
         assert!(lives(bystander.0.id()), "another node's task of the same name must survive");
-        assert_eq!(rig.ended().await, Exit::Signal(9));
+        assert_eq!(rig.ended().await, ProcessExit::Signal(9));
     });
 }
 
@@ -242,7 +246,7 @@ fn many_starts_and_stops_leave_nothing() {
         assert_eq!(left.iter().map(|task| task.number().0).collect::<Vec<_>>(), [1000]);
         let logs = || fs::read_dir(&rig.logs).expect("the folder can be listed").flatten().filter(|entry| entry.path().is_dir()).count();
         until("old logs to be deleted", BOUND, || (logs() == limits::TASK_LOGS_KEPT + 1).then_some(()));
-        let newest = rig.lines(Wanted { service: "web".into(), task: "web.200".into(), ..Wanted::default() }).await;
+        let newest = rig.lines(LineFilter { service: "web".into(), task: "web.200".into(), ..LineFilter::default() }).await;
         assert_eq!(newest.len(), 1, "a forgotten task's log must still be readable");
     });
 }
@@ -279,6 +283,6 @@ fn a_paused_task_can_be_continued_and_stopped() {
         until("the task continues", BOUND, || (child() != before).then_some(()));
         pause(true).await;
         pause(false).await;
-        assert_eq!(rig.stop(1, 15, 10_000).await, Exit::Code(0), "the task must have handled the signal");
+        assert_eq!(rig.stop(1, 15, 10_000).await, ProcessExit::Code(0), "the task must have handled the signal");
     });
 }

@@ -5,14 +5,14 @@ use disco_model::{
     base::digest::Digest,
     io::Input,
     services::{
-        runner::{Renewal, Request},
-        task::{Exit, TaskCall, TaskEvent, TaskNumber},
+        runner::{RenewResult, Request},
+        task::{ProcessExit, TaskCall, TaskEvent, TaskNumber},
     },
 };
 use disco_os::{frame, socket_path::SocketPath};
 use disco_runner::{
     renewal::FORM,
-    task_logs::{file::LogFile, lines::Wanted},
+    task_logs::{file::LogFile, lines::LineFilter},
 };
 use smol::Async;
 use std::{
@@ -29,7 +29,7 @@ use testkit::wait::{BOUND, until};
 const DISCOD: &str = env!("CARGO_BIN_EXE_discod");
 
 /// Asks the runner to switch to this program. Returns `None` if the runner exits without an answer.
-async fn ask(ground: &Ground, program: &Path) -> Option<Renewal> {
+async fn ask(ground: &Ground, program: &Path) -> Option<RenewResult> {
     let socket = ground.path().join("tasks").join(disco_model::services::runner::SOCKET);
     let path = SocketPath::of(&socket).expect("the folder is there");
     let stream = Async::<UnixStream>::connect(path.as_path()).await.expect("the runner listens");
@@ -84,10 +84,10 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
             // On a busy machine, the output may not settle in time. The runner then refuses, and must lose nothing by that either.
             let began = std::time::Instant::now();
             let mut answer = ask(ground, &program).await;
-            while matches!(answer, Some(Renewal::Refused(_))) && began.elapsed() < BOUND {
+            while matches!(answer, Some(RenewResult::Refused(_))) && began.elapsed() < BOUND {
                 answer = ask(ground, &program).await;
             }
-            assert_eq!(answer, Some(Renewal::Done));
+            assert_eq!(answer, Some(RenewResult::Done));
             renewals += 1;
             assert_eq!((ground.runner().pid, program_of(runner), parent_of(steady)), (runner, program, runner));
             while let Ok(input) = rig.inputs.try_recv() {
@@ -99,12 +99,12 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
             }
         }
         println!("{renewals} renewals");
-        assert_eq!(ends, (1..=TASKS).map(|number| (number, Exit::Code(number as i32))).collect());
+        assert_eq!(ends, (1..=TASKS).map(|number| (number, ProcessExit::Code(number as i32))).collect());
         for number in 1..=TASKS {
             let (log, wanted) = (LogFile::in_folder(&rig.logs.join(format!("{number}.web"))), length_of_seq(last_of(number)));
             until("all output", BOUND, || (log.length().ok()? >= wanted).then_some(()));
             assert_eq!(log.length().expect("the log can be read"), wanted, "task {number}");
-            let lines = rig.lines(Wanted { service: "web".into(), task: number.to_string(), ..Wanted::default() }).await;
+            let lines = rig.lines(LineFilter { service: "web".into(), task: number.to_string(), ..LineFilter::default() }).await;
             let numbers: Vec<u64> = lines.iter().filter_map(|line| std::str::from_utf8(&line.text).ok()?.parse().ok()).collect();
             assert!(numbers.len() == lines.len() && numbers.last() == Some(&last_of(number)), "{:?}", lines.last());
             assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "a line is missing or repeated");
@@ -117,7 +117,7 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
             pids.into_iter().filter(is_zombie).filter(|pid| parent_of(*pid) == runner).count()
         };
         until("no zombie to be left", BOUND, || (children() == 0).then_some(()));
-        assert_eq!(rig.stop(100, 15, 5_000).await, Exit::Signal(15));
+        assert_eq!(rig.stop(100, 15, 5_000).await, ProcessExit::Signal(15));
     });
 }
 
@@ -131,9 +131,9 @@ fn a_task_that_is_being_stopped_gets_one_signal_and_its_time_also_from_a_renewed
         while !fs::read_to_string(rig.logs.join("1.web/log")).is_ok_and(|log| log.contains("asked")) {
             async_io::Timer::after(Duration::from_millis(5)).await;
         }
-        assert_eq!(ask(ground, Path::new(DISCOD)).await, Some(Renewal::Done));
-        assert_eq!(rig.ended().await, Exit::Signal(9));
-        let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
+        assert_eq!(ask(ground, Path::new(DISCOD)).await, Some(RenewResult::Done));
+        assert_eq!(rig.ended().await, ProcessExit::Signal(9));
+        let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
         assert_eq!(lines.iter().filter(|line| line.text == b"asked").count(), 1);
     });
 }
@@ -148,11 +148,11 @@ fn a_renewal_is_refused_while_the_runner_unpacks_an_image() {
         let request = Request::Layer { digest: Digest::new([1; 32]), bytes: 1_000, below: Vec::new() };
         frame::send(&mut &layer, &request).await.expect("the runner reads");
         match ask(ground, Path::new(DISCOD)).await {
-            Some(Renewal::Refused(why)) => assert!(why.contains("unpacking an image"), "{why}"),
+            Some(RenewResult::Refused(why)) => assert!(why.contains("unpacking an image"), "{why}"),
             other => panic!("expected a refusal while the layer is incomplete, got {other:?}"),
         }
         drop(layer);
-        assert_eq!(ask(ground, Path::new(DISCOD)).await, Some(Renewal::Done));
+        assert_eq!(ask(ground, Path::new(DISCOD)).await, Some(RenewResult::Done));
         rig.stop(1, 9, 0).await;
     });
 }
@@ -173,7 +173,7 @@ fn a_program_that_cannot_take_over_changes_nothing_and_one_that_crashes_ends_no_
         ];
         for (program, reason) in bad {
             match ask(&ground, &program).await {
-                Some(Renewal::Refused(why)) => assert!(why.contains(reason), "{why}"),
+                Some(RenewResult::Refused(why)) => assert!(why.contains(reason), "{why}"),
                 other => panic!("{} should have been refused: {other:?}", program.display()),
             }
             assert!(ground.runner() == runner && parent_of(task) == runner.pid);
@@ -189,7 +189,7 @@ fn a_program_that_cannot_take_over_changes_nothing_and_one_that_crashes_ends_no_
         }
         assert!(lives(task));
         // The task is not a child of the new runner. Linux before 6.15 does not report how such a process has ended.
-        assert!([Exit::Signal(15), Exit::Unknown].contains(&rig.stop(1, 15, 5_000).await));
+        assert!([ProcessExit::Signal(15), ProcessExit::Unknown].contains(&rig.stop(1, 15, 5_000).await));
     });
 }
 

@@ -2,8 +2,8 @@
 //! send it calls, and wait for its events.
 
 use agent::drivers::{
-    images::{Images, Setting},
-    runtime::{Place, Runtime},
+    images::{ImageSettings, Images},
+    runtime::{RunnerLocation, TaskRuntime},
 };
 use async_channel::Receiver;
 use disco_model::{
@@ -14,11 +14,11 @@ use disco_model::{
         runner,
         runner::NodeInfo,
         service::ServiceSpec,
-        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use disco_os::{process::ProcessRecord, syscall};
-use disco_runner::task_logs::lines::{Line, Reader, Wanted};
+use disco_runner::task_logs::lines::{LineFilter, LogLine, LogReader};
 use futures_lite::FutureExt;
 use proto::Spawner;
 use std::{
@@ -35,7 +35,7 @@ use testkit::wait::{BOUND, until};
 
 /// The runtime of one node, with its own folder.
 pub struct Rig {
-    pub runtime: Runtime,
+    pub runtime: TaskRuntime,
     pub inputs: Receiver<Input>,
     /// The folder with the records of the node's tasks.
     pub tasks: PathBuf,
@@ -43,8 +43,8 @@ pub struct Rig {
 }
 
 /// Returns the paths that the runner uses for a node in `folder`.
-pub fn place(folder: &Path) -> Place {
-    Place { tasks: folder.join("tasks"), logs: folder.join("logs"), program: env!("CARGO_BIN_EXE_discod").into(), service: None }
+pub fn place(folder: &Path) -> RunnerLocation {
+    RunnerLocation { tasks: folder.join("tasks"), logs: folder.join("logs"), program: env!("CARGO_BIN_EXE_discod").into(), service: None }
 }
 
 /// A node id that no other test uses, not even in another test process.
@@ -67,7 +67,7 @@ impl Rig {
         let report = Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
         let place = place(folder);
         let (tasks, logs) = (place.tasks.clone(), place.logs.clone());
-        let setting = Setting {
+        let setting = ImageSettings {
             folder: folder.join("images"),
             program: place.program.clone(),
             authorities: None,
@@ -75,7 +75,7 @@ impl Rig {
             mirrors: Vec::new(),
         };
         let images = Images::open(setting).expect("the folder can be made");
-        let runtime = Runtime::start(place, here, images, spawner, report).expect("the folder can be made");
+        let runtime = TaskRuntime::start(place, here, images, spawner, report).expect("the folder can be made");
         Rig { runtime, inputs, tasks, logs }
     }
 
@@ -114,14 +114,14 @@ impl Rig {
         }
     }
 
-    pub async fn ended(&self) -> Exit {
+    pub async fn ended(&self) -> ProcessExit {
         match self.event().await.1 {
             TaskEvent::Ended(exit) => exit,
             other => panic!("the task should have ended: {other:?}"),
         }
     }
 
-    pub async fn stop(&self, number: u64, signal: u32, timeout_ms: u64) -> Exit {
+    pub async fn stop(&self, number: u64, signal: u32, timeout_ms: u64) -> ProcessExit {
         self.runtime.carry_out(TaskCall::Stop { number: TaskNumber(number), signal, timeout_ms, failure: None, drains: false });
         self.ended().await
     }
@@ -136,10 +136,10 @@ impl Rig {
     }
 
     /// Reads log lines on the helper thread for log files, as the daemon does.
-    pub async fn lines(&self, wanted: Wanted) -> Vec<Line> {
+    pub async fn lines(&self, wanted: LineFilter) -> Vec<LogLine> {
         let logs = self.runtime.logs.clone();
         let read = move || {
-            let mut reader = Reader::open(logs, wanted).expect("the logs can be read");
+            let mut reader = LogReader::open(logs, wanted).expect("the logs can be read");
             std::iter::from_fn(|| reader.next_line().expect("the logs can be read")).collect()
         };
         self.runtime.logs.on_disk(read).await

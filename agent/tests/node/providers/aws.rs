@@ -4,7 +4,7 @@
 use crate::providers::{cloud::Cloud, conformance, conformance::Stage};
 use disco_model::{
     base::{ids::ClusterId, limits::EVENT_TEXT_BYTES_MAX},
-    io::{Provided, ProviderCall},
+    io::{ProviderCall, ProviderResult},
     machines::instance::parameter::{SEEDS, SPOT},
     network::open_port::OpenPort,
     query::LaunchRequest,
@@ -161,7 +161,7 @@ fn the_role_of_the_nodes_allows_only_launches_with_the_clusters_parameters() {
     let refused = |ordinal: u32, name: &str, value: &str| {
         let mut request = there.request(ordinal);
         request.parameters.insert(name.into(), value.into());
-        matches!(carry_out(&node, &ProviderCall::Launch(request)), Provided::Failed { why, .. } if why.contains("the nodes' role may not"))
+        matches!(carry_out(&node, &ProviderCall::Launch(request)), ProviderResult::Failed { why, .. } if why.contains("the nodes' role may not"))
     };
     assert!(refused(2, parameter::INSTANCE_TYPE, "m6g.16xlarge"));
     assert!(refused(3, parameter::DISK, "16000"));
@@ -183,7 +183,7 @@ fn an_error_that_only_a_person_can_resolve_has_a_hint() {
     let there = There::new(&cloud);
     cloud.fault(r#"{"action": "RunInstances", "kind": "refuse", "code": "VcpuLimitExceeded", "times": 1}"#);
     let outcome = carry_out(&there.aws(), &ProviderCall::Launch(there.request(2)));
-    let Provided::Failed { why, final_: true } = outcome else { panic!("{outcome:?}") };
+    let ProviderResult::Failed { why, final_: true } = outcome else { panic!("{outcome:?}") };
     assert_eq!(
         why,
         "the AWS account may not run more machines of this type (VcpuLimitExceeded): request a higher limit in AWS's Service Quotas, \
@@ -355,6 +355,6 @@ fn a_node_can_move_the_address_and_a_role_of_an_earlier_release_can_still_launch
     let mut spot = there.request(4);
     spot.parameters.insert(SPOT.into(), "true".into());
     let outcome = carry_out(&node, &ProviderCall::Launch(spot));
-    let Provided::Failed { why, final_: true } = outcome else { panic!("{outcome:?}") };
+    let ProviderResult::Failed { why, final_: true } = outcome else { panic!("{outcome:?}") };
     assert!(why.contains("create-service-linked-role") && why.len() <= EVENT_TEXT_BYTES_MAX, "{why}");
 }

@@ -2,11 +2,11 @@
 
 use disco_model::{
     base::ids::{ClusterId, OperationId},
-    io::{Provided, ProviderCall},
-    machines::instance::{InstanceSeen, InstanceState},
+    io::{ProviderCall, ProviderResult},
+    machines::instance::{InstanceObservation, InstanceState},
     query::LaunchRequest,
 };
-use disco_provider::{FirstLaunch, Launched, Provider, ProviderError, carry_out, first_operation};
+use disco_provider::{FirstLaunch, LaunchedInstance, Provider, ProviderError, carry_out, first_operation};
 use std::collections::BTreeMap;
 use testkit::wait::eventually;
 
@@ -61,7 +61,7 @@ pub fn hold_to_it<S: Stage>(stage: impl Fn() -> S) {
     an_unknown_instance_is_named_in_the_error(&stage());
 }
 
-fn seen(stage: &impl Stage, id: &str) -> Option<InstanceSeen> {
+fn seen(stage: &impl Stage, id: &str) -> Option<InstanceObservation> {
     stage.provider().describe().expect("the provider answers").into_iter().find(|seen| seen.id == id)
 }
 
@@ -70,7 +70,7 @@ fn is(stage: &impl Stage, id: &str, state: InstanceState) {
 }
 
 /// Repeats a launch until its answer has an address. Some clouds assign it a moment after the launch.
-fn with_address(launch: impl Fn() -> Result<Launched, ProviderError>) -> Launched {
+fn with_address(launch: impl Fn() -> Result<LaunchedInstance, ProviderError>) -> LaunchedInstance {
     let mut launched = launch().expect("the instance is launched");
     let id = launched.id.clone();
     eventually("the instance has an address", || {
@@ -164,7 +164,7 @@ fn a_terminated_instance_cannot_be_started(stage: &impl Stage) {
     let again = (!stage.forgets_ended_launches()).then(|| ProviderCall::Launch(stage.request(2)));
     for call in again.into_iter().chain([ProviderCall::Start { id: launched.id.clone() }]) {
         let outcome = carry_out(&*stage.provider(), &call);
-        assert!(matches!(outcome, Provided::Failed { final_: true, .. }), "{call:?}: {outcome:?}");
+        assert!(matches!(outcome, ProviderResult::Failed { final_: true, .. }), "{call:?}: {outcome:?}");
     }
     assert_eq!(stage.billed(), 0, "a finished operation must not launch another instance");
 }
@@ -185,16 +185,16 @@ fn unsupported_calls_fail_permanently(stage: &impl Stage) {
     ];
     for call in calls {
         let outcome = carry_out(&*provider, &call);
-        let Provided::Failed { why, final_: true } = outcome else { panic!("{call:?}: {outcome:?}") };
+        let ProviderResult::Failed { why, final_: true } = outcome else { panic!("{call:?}: {outcome:?}") };
         assert!(why.contains(provider.kind()), "{why}");
     }
     for call in [ProviderCall::Start { id: format!("{id}7") }, ProviderCall::Stop { id: format!("{id}7") }] {
-        let Provided::Failed { why, final_: true } = carry_out(&*provider, &call) else { panic!("{call:?} succeeded") };
+        let ProviderResult::Failed { why, final_: true } = carry_out(&*provider, &call) else { panic!("{call:?} succeeded") };
         assert!(why.contains(&format!("{id}7")), "{why}");
     }
     assert_eq!(
         carry_out(&*provider, &ProviderCall::Terminate { id: format!("{id}7") }),
-        Provided::Done,
+        ProviderResult::Done,
         "terminating a nonexistent instance must succeed"
     );
     assert_eq!(provider.drift(&BTreeMap::new()).expect("the provider answers"), []);
@@ -207,12 +207,12 @@ fn an_unknown_instance_is_named_in_the_error(stage: &impl Stage) {
     let last = launched.id.chars().last().expect("an id has characters");
     let other = format!("{}{}", &launched.id[..launched.id.len() - 1], if last == '7' { '8' } else { '7' });
     for call in [ProviderCall::Start { id: other.clone() }, ProviderCall::Stop { id: other.clone() }] {
-        let Provided::Failed { why, final_: true } = carry_out(&*stage.provider(), &call) else { panic!("{call:?} succeeded") };
+        let ProviderResult::Failed { why, final_: true } = carry_out(&*stage.provider(), &call) else { panic!("{call:?} succeeded") };
         assert!(why.contains(&other), "{why}");
     }
     assert_eq!(
         carry_out(&*stage.provider(), &ProviderCall::Terminate { id: other }),
-        Provided::Done,
+        ProviderResult::Done,
         "terminating a nonexistent instance must succeed"
     );
     eventually("one instance is billed", || stage.billed() == 1);

@@ -3,7 +3,7 @@
 use crate::providers::cloud::Cloud;
 use disco_model::{
     base::ids::ClusterId,
-    volumes::disk::{Attachment, DiskAnswer, DiskCall, DiskChange},
+    volumes::disk::{DiskAnswer, DiskAttachment, DiskCall, DiskChange},
 };
 use disco_provider::{
     AwsProvider, Provider,
@@ -39,7 +39,7 @@ fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_clos
     person.limit_role(&Default::default()).expect("IAM works");
     let machine = |name: &str, zone: &str, tags| {
         let launch = RunInstances { zone: Some(zone.into()), tags, ..RunInstances::new("ami-0a00000000000c602", "t4g.micro", name) };
-        Attachment { machine: admin.run_instances(&launch).expect("EC2 launches").remove(0).id, device: "/dev/xvdaa".into() }
+        DiskAttachment { machine: admin.run_instances(&launch).expect("EC2 launches").remove(0).id, device: "/dev/xvdaa".into() }
     };
     let [first, second, far] =
         [("1", ZONE), ("2", ZONE), ("3", "eu-central-1b")].map(|(name, zone)| machine(name, zone, tags::of_cluster(cluster, name)));
@@ -66,8 +66,8 @@ fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_clos
     assert_eq!(code(aws.client().delete_volume(&root.id)), "UnauthorizedOperation");
     assert_eq!(code(admin.attach_volume(&id, &far.machine, &far.device)), "InvalidVolume.ZoneMismatch");
 
-    let attach = |at: &Attachment| call(DiskCall::Attach { id: id.clone(), at: at.clone() });
-    let detach = |at: &Attachment, is_closed| call(DiskCall::Detach { id: id.clone(), at: at.clone(), is_closed });
+    let attach = |at: &DiskAttachment| call(DiskCall::Attach { id: id.clone(), at: at.clone() });
+    let detach = |at: &DiskAttachment, is_closed| call(DiskCall::Detach { id: id.clone(), at: at.clone(), is_closed });
     let [attached, detached, found] =
         [DiskChange::Attached, DiskChange::Detached, DiskChange::Found(first.clone())].map(DiskAnswer::Changed);
     cloud.settings(r#"{"attach_seconds": 3600, "detach_seconds": 3600}"#);
@@ -75,7 +75,7 @@ fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_clos
     cloud.settings(r#"{"attach_seconds": 0}"#);
     assert_eq!(attach(&first), attached);
     assert_eq!(code(admin.attach_volume(&id, &second.machine, &second.device)), "VolumeInUse");
-    let earlier = Attachment { device: "/dev/xvdab".into(), ..first.clone() };
+    let earlier = DiskAttachment { device: "/dev/xvdab".into(), ..first.clone() };
     assert_eq!([attach(&second), detach(&earlier, true), call(DiskCall::Delete { number: 7 })], [0; 3].map(|_| found.clone()));
 
     waits(detach(&first, false), "as stopped or terminated");

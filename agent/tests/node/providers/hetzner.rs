@@ -3,7 +3,7 @@
 use crate::providers::{conformance, conformance::Stage};
 use disco_model::{
     base::ids::ClusterId,
-    io::{Provided, ProviderCall},
+    io::{ProviderCall, ProviderResult},
     machines::instance::{InstanceState, parameter::SEEDS},
     query::LaunchRequest,
 };
@@ -51,7 +51,7 @@ impl There {
         there
     }
 
-    fn functions(&self) -> disco_provider::script::Functions {
+    fn functions(&self) -> disco_provider::script::ScriptCaller {
         let (scripts, module) = (self.scripts.clone(), self.module.clone());
         Box::new(move |function, args| {
             let idle = scripts.lock().expect("no call panics").pop();
@@ -74,7 +74,7 @@ impl There {
         self.cloud.order("POST", path, &body.to_string());
     }
 
-    fn launch(&self, ordinal: u32) -> Provided {
+    fn launch(&self, ordinal: u32) -> ProviderResult {
         carry_out(&*self.provider(), &ProviderCall::Launch(self.request(ordinal)))
     }
 }
@@ -119,25 +119,25 @@ fn the_script_for_hetzner_gives_the_guarantees_of_a_provider() {
 #[test]
 fn only_a_clear_refusal_ends_a_launch_and_a_list_is_whole_or_fails() {
     let there = There::new();
-    let fails = |outcome: Provided, is_final: bool, part: &str| {
-        assert!(matches!(&outcome, Provided::Failed { why, final_ } if *final_ == is_final && why.contains(part)), "{outcome:?}");
+    let fails = |outcome: ProviderResult, is_final: bool, part: &str| {
+        assert!(matches!(&outcome, ProviderResult::Failed { why, final_ } if *final_ == is_final && why.contains(part)), "{outcome:?}");
     };
     there.order("/settings", json!({ "full": ["fsn1", "nbg1"] }));
     fails(there.launch(2), true, "add a `location`");
     // The answer is lost, and the repetition finds the account full, because of the very machine that it is looking for.
     there.order("/settings", json!({ "full": [], "servers_max": 1 }));
-    let Provided::Launched { id, .. } = there.launch(2) else { panic!("the machine exists") };
+    let ProviderResult::Launched { id, .. } = there.launch(2) else { panic!("the machine exists") };
     fails(there.launch(3), true, "raise the limits");
     there.order("/settings", json!({ "servers_max": 3 }));
     there.order("/faults", json!({ "action": "POST /servers", "kind": "throttle", "times": 4 }));
     fails(there.launch(3), false, "3600 requests");
-    [3, 4].into_iter().for_each(|ordinal| assert!(matches!(there.launch(ordinal), Provided::Launched { .. })));
+    [3, 4].into_iter().for_each(|ordinal| assert!(matches!(there.launch(ordinal), ProviderResult::Launched { .. })));
 
     let list = |provider: &dyn Provider| carry_out(provider, &ProviderCall::Describe { silent: vec![id.clone()] });
-    eventually("both pages are listed", || matches!(list(&*there.provider()), Provided::Described(seen) if seen.len() == 3));
+    eventually("both pages are listed", || matches!(list(&*there.provider()), ProviderResult::Described(seen) if seen.len() == 3));
     there.order("/server", json!({ "id": id, "do": "deleting" }));
     eventually("the server leaves no trace", || there.billed() == 2);
-    let Provided::Described(seen) = list(&*there.provider()) else { panic!("the cloud answers") };
+    let ProviderResult::Described(seen) = list(&*there.provider()) else { panic!("the cloud answers") };
     assert!(seen.iter().any(|seen| seen.id == id && seen.state == InstanceState::Terminated), "{seen:?}");
 
     // With the token of another project, a leader must conclude nothing about any machine.

@@ -4,12 +4,12 @@
 use crate::providers::{conformance, conformance::Stage};
 use disco_model::{
     base::ids::{ClusterId, OperationId},
-    io::{Provided, ProviderCall},
+    io::{ProviderCall, ProviderResult},
     machines::instance::InstanceState,
     query::LaunchRequest,
 };
 use disco_os::process::ProcessRecord;
-use disco_provider::{FirstLaunch, Launched, LocalProvider, Provider, address_of, carry_out};
+use disco_provider::{FirstLaunch, LaunchedInstance, LocalProvider, Provider, address_of, carry_out};
 use std::{
     env, fs,
     os::unix::fs::PermissionsExt,
@@ -120,7 +120,7 @@ fn the_first_instance_originates_and_the_others_join() {
     let project = Project::new();
     let first = project.provider().launch_first(&FirstLaunch::default()).expect("the instance is launched");
     let operation = OperationId { cluster: CLUSTER, epoch: 0, index: 0 };
-    assert_eq!(first, Launched { operation, id: "i-1".into(), address: address_of(CLUSTER, 1) });
+    assert_eq!(first, LaunchedInstance { operation, id: "i-1".into(), address: address_of(CLUSTER, 1) });
     project.provider().launch(&request(2)).expect("the instance is launched");
 
     let config = |id: &str| {
@@ -153,7 +153,7 @@ fn repeating_a_call_changes_nothing() {
     assert_eq!(project.process("i-2"), process, "the instance was started twice");
 
     let other = LaunchRequest { operation: OperationId { index: 99, ..request(2).operation }, ..request(2) };
-    let Provided::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(other)) else {
+    let ProviderResult::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(other)) else {
         panic!("another operation must not reuse the ordinal")
     };
     assert!(why.contains("i-2") && why.contains(&request(2).operation.to_string()), "{why}");
@@ -171,7 +171,7 @@ fn repeating_a_call_changes_nothing() {
         assert_eq!(states(&project), []);
     }
     assert_eq!(project.alive(), [0u32; 0]);
-    let Provided::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(request(2))) else {
+    let ProviderResult::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(request(2))) else {
         panic!("launching a terminated instance must fail permanently")
     };
     assert!(why.contains("terminated"), "{why}");
@@ -185,13 +185,13 @@ fn bad_names_and_unknown_instances_are_refused_by_name() {
         for call in [ProviderCall::Start { id: id.into() }, ProviderCall::Stop { id: id.into() }, ProviderCall::Terminate { id: id.into() }]
         {
             assert!(
-                matches!(carry_out(&project.provider(), &call), Provided::Failed { final_: true, why } if why.contains(&format!("`{id}`"))),
+                matches!(carry_out(&project.provider(), &call), ProviderResult::Failed { final_: true, why } if why.contains(&format!("`{id}`"))),
                 "{id}"
             );
         }
     }
     assert!(
-        matches!(carry_out(&project.provider(), &ProviderCall::Start { id: "i-9".into() }), Provided::Failed { final_: true, why } if why.contains("i-9"))
+        matches!(carry_out(&project.provider(), &ProviderCall::Start { id: "i-9".into() }), ProviderResult::Failed { final_: true, why } if why.contains("i-9"))
     );
 }
 
@@ -278,7 +278,7 @@ fn a_program_that_fails_is_reported_with_the_path_of_its_log() {
     let project = Project::new();
     fs::write(project.folder.path().join("stand-in"), "#!/bin/sh\necho 'unknown key `nam`' >&2\nexit 2\n")
         .expect("the file can be written");
-    let Provided::Failed { why, final_: false } = carry_out(&project.provider(), &ProviderCall::Launch(request(3))) else {
+    let ProviderResult::Failed { why, final_: false } = carry_out(&project.provider(), &ProviderCall::Launch(request(3))) else {
         panic!("expected a temporary failure")
     };
     assert!(why.contains("i-3/discod") && why.contains("discod.log"), "{why}");

@@ -8,7 +8,7 @@ use disco_model::{
     projects::script::RegistrationKind,
     services::service::{Replicas, ServiceSpec},
 };
-use disco_script::{Declared, Limits, ScriptError, ScriptHost, ScriptOptions};
+use disco_script::{Declarations, Limits, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
 
 use crate::script::session::{Session, is_dead, memory, options, wait_until};
@@ -71,7 +71,7 @@ fn configure_only_collects_declarations() {
 }
 
 /// What a stack declares with these options. Its services have `more`.
-fn stack_with(options: &str, more: &str) -> Result<Declared, String> {
+fn stack_with(options: &str, more: &str) -> Result<Declarations, String> {
     let source = format!(
         r#"export function configure(cluster) {{
           const web = {{ image: "web", ports: [80], env: {{ A: "1", B: "2", S: secret("s") }}, links: {{ db: "app-db-1" }}, health: {{ command: ["true"], every: "5s" }}, restart: {{ with: ["app-db-1"] }}, {more} }};

@@ -3,7 +3,7 @@
 
 use crate::certificates::{answer_challenges, is_accepted, no_script};
 use agent::drivers::acme;
-use disco_model::network::certificate::{CertificateAuthority, CertificateCall, Certified};
+use disco_model::network::certificate::{CertificateAuthority, CertificateCall, CertificateResult};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned,
@@ -86,9 +86,11 @@ fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) ->
 }
 
 /// Injects the fault, and repeats the call until it has a result.
-fn with(fault: Option<(&'static str, Fault)>, call: &CertificateCall) -> Certified {
+fn with(fault: Option<(&'static str, Fault)>, call: &CertificateCall) -> CertificateResult {
     *FAULT.lock().expect("no holder panics") = fault;
-    until("a result", BOUND, || Some(acme::carry_out(call, &no_script).1).filter(|result| !matches!(result, Certified::Pending { .. })))
+    until("a result", BOUND, || {
+        Some(acme::carry_out(call, &no_script).1).filter(|result| !matches!(result, CertificateResult::Pending { .. }))
+    })
 }
 
 #[test]
@@ -99,7 +101,9 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
     }
     let pebble = Pebble::start(LONG_SECS);
     let (issuer, authority) = (until("pebble answers", BOUND, || pebble.issuer()), proxy(&pebble));
-    let Certified::AccountMade { key: account, thumbprint } = with(None, &CertificateCall::MakeAccount) else { panic!("no account") };
+    let CertificateResult::AccountMade { key: account, thumbprint } = with(None, &CertificateCall::MakeAccount) else {
+        panic!("no account")
+    };
     answer_challenges(thumbprint.clone());
     let order = CertificateCall::Order {
         binding: None,
@@ -111,7 +115,7 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
         dns: None,
     };
     let (url, key) = match with(None, &order) {
-        Certified::Ordered { url, key, .. } => (url, key),
+        CertificateResult::Ordered { url, key, .. } => (url, key),
         other => panic!("{other:?}"),
     };
     let go_on = CertificateCall::Continue { name: name.clone(), authority, account, url, key: Some(key), dns: None };
@@ -127,13 +131,13 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
         (&go_on, "/finalize", Fault::Slow, ("again", None)),
     ] {
         let result = match with(Some((path, fault)), call) {
-            Certified::Refused { wait_ms, .. } => ("refused", wait_ms),
-            Certified::NotNow { wait_ms, .. } => ("again", wait_ms),
+            CertificateResult::Refused { wait_ms, .. } => ("refused", wait_ms),
+            CertificateResult::NotNow { wait_ms, .. } => ("again", wait_ms),
             other => panic!("{fault:?} at {path}: {other:?}"),
         };
         assert_eq!(result, wanted, "{fault:?} at {path}");
     }
-    assert!(matches!(with(None, &go_on), Certified::Issued { chain, .. } if is_accepted(&issuer, &chain, &name)));
+    assert!(matches!(with(None, &go_on), CertificateResult::Issued { chain, .. } if is_accepted(&issuer, &chain, &name)));
     assert_eq!((pebble.log().matches("Added order").count(), pebble.issued()), (1, 1));
 }
 
@@ -150,6 +154,6 @@ fn the_advice_on_a_certificate_is_found_by_its_issuer_and_serial_number() {
     params.use_authority_key_identifier_extension = true;
     let chain = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("a certificate").pem();
     let ask = CertificateCall::Ask { name: "example.org".into(), authority: proxy(&pebble), chain };
-    assert_eq!(with(Some(("GET", Fault::Advises)), &ask), Certified::Advised { renew_from_ms: Some(86_400_000) });
-    assert_eq!(with(None, &ask), Certified::Advised { renew_from_ms: None });
+    assert_eq!(with(Some(("GET", Fault::Advises)), &ask), CertificateResult::Advised { renew_from_ms: Some(86_400_000) });
+    assert_eq!(with(None, &ask), CertificateResult::Advised { renew_from_ms: None });
 }

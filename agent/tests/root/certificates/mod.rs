@@ -5,7 +5,7 @@ mod faults;
 use agent::drivers::acme;
 use disco_model::{
     network::{
-        certificate::{CertificateAuthority, CertificateCall, Certified},
+        certificate::{CertificateAuthority, CertificateCall, CertificateResult},
         dns::{DnsAccess, DnsProvider},
     },
     projects::secret::SecretValue,
@@ -71,7 +71,8 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     }
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
-    let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
+    let (_, CertificateResult::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script)
+    else {
         panic!("creating an account key must not need the authority")
     };
     answer_challenges(thumbprint.clone());
@@ -89,9 +90,9 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
                 dns: None,
             };
             match acme::carry_out(&call, &no_script).1 {
-                Certified::Ordered { url, key, .. } => Some((name.clone(), url, key)),
+                CertificateResult::Ordered { url, key, .. } => Some((name.clone(), url, key)),
                 // Pebble refuses a fifth of all nonces.
-                Certified::Pending { .. } => None,
+                CertificateResult::Pending { .. } => None,
                 other => panic!("{name}: {other:?}"),
             }
         })
@@ -105,8 +106,8 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     for order in &orders {
         for _ in 0..2 {
             until("the order is ready", BOUND, || match go_on(order, false) {
-                Certified::Ready => Some(()),
-                Certified::Pending { .. } => None,
+                CertificateResult::Ready => Some(()),
+                CertificateResult::Pending { .. } => None,
                 other => panic!("{}: {other:?}", order.0),
             });
         }
@@ -114,8 +115,8 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     for order in &orders {
         let issued = || {
             until("the certificate arrives", BOUND, || match go_on(order, true) {
-                Certified::Issued { chain, from_ms, until_ms } if from_ms < until_ms => Some(chain),
-                Certified::Pending { .. } => None,
+                CertificateResult::Issued { chain, from_ms, until_ms } if from_ms < until_ms => Some(chain),
+                CertificateResult::Pending { .. } => None,
                 other => panic!("{}: {other:?}", order.0),
             })
         };
@@ -134,7 +135,8 @@ fn an_authority_that_serves_only_its_customers_gets_their_credentials() {
     }
     let pebble = Pebble::for_customer(LONG_SECS, Some(("me", KEY)));
     until("pebble answers", BOUND, || pebble.issuer());
-    let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
+    let (_, CertificateResult::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script)
+    else {
         panic!("creating an account key must not need the authority")
     };
     answer_challenges(thumbprint.clone());
@@ -148,18 +150,20 @@ fn an_authority_that_serves_only_its_customers_gets_their_credentials() {
             insists: false,
             dns: None,
         };
-        until("an answer", BOUND, || Some(acme::carry_out(&call, &no_script).1).filter(|said| !matches!(said, Certified::Pending { .. })))
+        until("an answer", BOUND, || {
+            Some(acme::carry_out(&call, &no_script).1).filter(|said| !matches!(said, CertificateResult::Pending { .. }))
+        })
     };
     for binding in [None, Some(KEY.to_owned())] {
         let said = order(binding);
-        assert!(matches!(&said, Certified::NotNow { why, .. } if why.contains("disco secret set acme-binding")), "{said:?}");
+        assert!(matches!(&said, CertificateResult::NotNow { why, .. } if why.contains("disco secret set acme-binding")), "{said:?}");
     }
     let said = order(Some(format!("me:{}", KEY.to_lowercase())));
-    assert!(matches!(said, Certified::Refused { .. }), "{said:?}");
+    assert!(matches!(said, CertificateResult::Refused { .. }), "{said:?}");
     // Some authorities accept the credentials only once.
     for binding in [Some(format!("me:{KEY}\n")), None] {
         let said = order(binding);
-        assert!(matches!(said, Certified::Ordered { .. }), "{said:?}");
+        assert!(matches!(said, CertificateResult::Ordered { .. }), "{said:?}");
     }
 }
 
@@ -171,7 +175,8 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     }
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
-    let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
+    let (_, CertificateResult::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script)
+    else {
         panic!("creating an account key must not need the authority")
     };
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
@@ -199,7 +204,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
         insists: false,
         dns: dns.clone(),
     };
-    let Certified::Ordered { url, key, .. } = acme::carry_out(&call, &script).1 else {
+    let CertificateResult::Ordered { url, key, .. } = acme::carry_out(&call, &script).1 else {
         panic!("the order must begin even though no server answers at the name")
     };
     let chain = until("the certificate arrives", BOUND, || {
@@ -208,13 +213,13 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
             acme::carry_out(&CertificateCall::Continue { name, authority, account, url, key, dns }, &script).1
         };
         match step(None) {
-            Certified::Ready => {}
-            Certified::Pending { .. } => return None,
+            CertificateResult::Ready => {}
+            CertificateResult::Pending { .. } => return None,
             other => panic!("{other:?}"),
         }
         match step(Some(key.clone())) {
-            Certified::Issued { chain, .. } => Some(chain),
-            Certified::Pending { .. } => None,
+            CertificateResult::Issued { chain, .. } => Some(chain),
+            CertificateResult::Pending { .. } => None,
             other => panic!("{other:?}"),
         }
     });
@@ -236,9 +241,11 @@ fn a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there() {
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
     let step = |call: CertificateCall| {
-        until("an answer", BOUND, || Some(acme::carry_out(&call, &no_script).1).filter(|said| !matches!(said, Certified::Pending { .. })))
+        until("an answer", BOUND, || {
+            Some(acme::carry_out(&call, &no_script).1).filter(|said| !matches!(said, CertificateResult::Pending { .. }))
+        })
     };
-    let Certified::AccountMade { key: account, thumbprint } = step(CertificateCall::MakeAccount) else { panic!("no account") };
+    let CertificateResult::AccountMade { key: account, thumbprint } = step(CertificateCall::MakeAccount) else { panic!("no account") };
     answer_challenges(thumbprint.clone());
     let router = TcpListener::bind("127.0.0.2:80").expect("port 80 is free in these namespaces");
     thread::spawn(move || {
@@ -252,8 +259,8 @@ fn a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there() {
         let (name, authority, account, thumbprint) = (name.clone(), authority.clone(), account.clone(), thumbprint.clone());
         step(CertificateCall::Order { name, authority, account, binding: None, thumbprint, insists, dns: None })
     });
-    assert!(matches!(&checked, Certified::NotNow { why, .. } if why.contains("127.0.0.2, but that redirects")), "{checked:?}");
-    let Certified::Ordered { url, key, .. } = insisted else { panic!("{insisted:?}") };
+    assert!(matches!(&checked, CertificateResult::NotNow { why, .. } if why.contains("127.0.0.2, but that redirects")), "{checked:?}");
+    let CertificateResult::Ordered { url, key, .. } = insisted else { panic!("{insisted:?}") };
     let said = step(CertificateCall::Continue { name: name.clone(), authority, account, url, key: Some(key), dns: None });
-    assert!(matches!(&said, Certified::Issued { chain, .. } if is_accepted(&issuer, chain, &name)), "{said:?}");
+    assert!(matches!(&said, CertificateResult::Issued { chain, .. } if is_accepted(&issuer, chain, &name)), "{said:?}");
 }

@@ -4,7 +4,7 @@ use crate::containers::{
     rig::{CLUSTER, Ground, busybox, order},
     sizes::with_size,
 };
-use disco_copies::{Folder, Place};
+use disco_copies::{FolderStorage, RepositoryStorage};
 use disco_model::{
     projects::secret::SecretValue,
     services::{
@@ -15,7 +15,7 @@ use disco_model::{
     volumes::copies::{CopyOutcome, CopyRecord},
 };
 use disco_os::frame::blocking::{receive, send};
-use disco_runner::copies::message::{ChildOrder, FileAnswer, FileAsk, FromChild, PIECE_BYTES};
+use disco_runner::copies::message::{ChildOrder, FileAnswer, FileRequest, FromChild, PIECE_BYTES};
 use std::{
     fs,
     io::{self, ErrorKind},
@@ -38,27 +38,28 @@ fn delete(ground: &Ground, volume: (&str, u64)) -> bool {
 
 /// Returns the outcome, and the bytes that the node has fetched.
 fn carry_out(ground: &Ground, volume: (&str, u64), order: &ChildOrder) -> (CopyOutcome, usize) {
-    let (mut stream, mut folder, mut fetched) = (ask(ground, volume, VolumeWork::Copy), Folder(ground.path().join("data/copies")), 0);
+    let (mut stream, mut folder, mut fetched) =
+        (ask(ground, volume, VolumeWork::Copy), FolderStorage(ground.path().join("data/copies")), 0);
     send(&mut stream, order).expect("the child listens");
     loop {
         let mut next = || receive(&mut stream).expect("the child lives").expect("the child lives");
         let parts: io::Result<Vec<FileAnswer>> = match next() {
             FromChild::Over(outcome) => return (outcome, fetched),
             FromChild::Progress(_) => panic!("a leader that has not asked for progress may not know this message"),
-            FromChild::Ask(FileAsk::Put { name, length }) => {
+            FromChild::Ask(FileRequest::Put { name, length }) => {
                 let mut bytes = Vec::new();
                 while (bytes.len() as u64) < length
-                    && let FromChild::Ask(FileAsk::Data(piece)) = next()
+                    && let FromChild::Ask(FileRequest::Data(piece)) = next()
                 {
                     bytes.extend(piece);
                 }
                 folder.put(&name, length, &mut &*bytes).map(|()| Vec::new())
             }
-            FromChild::Ask(FileAsk::Get { name, from, length }) => folder.get(&name, from, length).map(|bytes| {
+            FromChild::Ask(FileRequest::Get { name, from, length }) => folder.get(&name, from, length).map(|bytes| {
                 fetched += bytes.len();
                 bytes.chunks(PIECE_BYTES).map(|piece| FileAnswer::Data(piece.to_vec())).collect()
             }),
-            FromChild::Ask(FileAsk::List(name)) => folder.list(&name).map(|files| vec![FileAnswer::Files(files)]),
+            FromChild::Ask(FileRequest::List(name)) => folder.list(&name).map(|files| vec![FileAnswer::Files(files)]),
             FromChild::Ask(_) => Err(ErrorKind::PermissionDenied.into()),
         };
         let answers = match parts {

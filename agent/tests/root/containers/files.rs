@@ -4,9 +4,9 @@ use crate::containers::rig::{Ground, HOST, busybox, layer, order, shell};
 use disco_model::{
     base::{digest::Digest, ids::ClusterId},
     services::{
-        container::{ContainerSpec, ImageVolumes, LocalFiles, Mount, MountSource, Packed},
+        container::{ContainerSpec, ImageVolumes, LocalFiles, Mount, MountSource, PackedContent},
         service::ServiceSpec,
-        task::{Exit, HandOver, TaskEvent, TaskNumber, TaskOrder},
+        task::{HandOver, ProcessExit, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use std::{
@@ -30,7 +30,7 @@ fn with_mounts(number: u64, script: &str, mounts: Vec<Mount>) -> TaskOrder {
 /// Returns a mount for local files, which come from the folder that contains cluster.js. These files are packed in `layer`. If `volume` is
 /// set, they become the initial content of that volume.
 fn local(layer: Digest, volume: Option<&str>, path: &str, read_only: bool) -> Mount {
-    let packed = Some(Packed { image: layer, layer });
+    let packed = Some(PackedContent { image: layer, layer });
     let files = LocalFiles { path: "./files".into(), packed, volume: volume.map(str::to_owned), fingerprint: None, part: None };
     Mount { source: MountSource::Local(files), path: path.into(), read_only, filling: None }
 }
@@ -181,7 +181,7 @@ fn a_task_counts_as_started_only_when_it_has_the_files_of_its_predecessor() {
         assert_eq!(rig.event(), (3, TaskEvent::Building));
         drop(before);
         assert!(matches!(rig.event(), (3, TaskEvent::Up { .. })));
-        assert_eq!((rig.ended(), rig.output(3)), (Exit::Code(0), vec!["rows".to_owned(), "app 700".to_owned()]));
+        assert_eq!((rig.ended(), rig.output(3)), (ProcessExit::Code(0), vec!["rows".to_owned(), "app 700".to_owned()]));
         ground.assert_clean();
     }
 }
@@ -198,7 +198,7 @@ fn other_tasks_start_and_stop_while_a_volume_is_filled() {
     filling.lock().expect("no other process holds the lock");
     rig.call_start(&with_mounts(1, "sleep 1000", vec![volume("db", "/data", false)]), &image);
     rig.start(&shell(2, "sleep 1000"), &image);
-    assert_eq!(rig.stop(2, 9, 0), Exit::Signal(9));
+    assert_eq!(rig.stop(2, 9, 0), ProcessExit::Signal(9));
     drop(filling);
     let (number, event) = rig.event();
     assert!(number == 1 && matches!(event, TaskEvent::Up { ready: false, .. }), "{number} {event:?}");

@@ -2,13 +2,13 @@
 
 use crate::containers::rig::{Ground, Rig, busybox, order, shell};
 use disco_model::services::{
-    health::{Check, Health, HttpCheck},
+    health::{HealthCheck, HealthSpec, HttpCheck},
     task::{TaskCall, TaskEvent, TaskNumber},
 };
 
 /// Returns health settings that run `check` every 200 ms.
-fn often(check: Check) -> Option<Health> {
-    Some(Health { check: Some(check), every_ms: Some(200), ..Health::default() })
+fn often(check: HealthCheck) -> Option<HealthSpec> {
+    Some(HealthSpec { check: Some(check), every_ms: Some(200), ..HealthSpec::default() })
 }
 
 /// Waits for the next reported result of a check. Returns the reason if the check failed, and `None` if it passed.
@@ -37,14 +37,15 @@ fn the_check_of_an_image_runs_in_its_container_unless_the_service_turns_it_off()
     let mut image = busybox(&ground);
     image.env.push("GREETING=hello".into());
     let check = "[ -e /works ] || { echo $GREETING from $HOSTNAME; exit 1; }";
-    image.health = often(Check::Command(["sh", "-c", check].map(str::to_owned).into()));
+    image.health = often(HealthCheck::Command(["sh", "-c", check].map(str::to_owned).into()));
     let mut rig = ground.connect();
     rig.start(&shell(1, "sleep 1; touch /works; exec sleep 1000"), &image);
     assert_eq!(result(&mut rig).as_deref(), Some("exit code 1: hello from web-1"));
     until_passed(&mut rig);
     end(&mut rig, 1);
 
-    let unchecked = order(2, &["sleep", "1000"], |spec, _| spec.health = Some(Health { check: Some(Check::Off), ..Health::default() }));
+    let unchecked =
+        order(2, &["sleep", "1000"], |spec, _| spec.health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() }));
     rig.call_start(&unchecked, &image);
     assert!(matches!(rig.event().1, TaskEvent::Up { ready: false, limits: None, .. }));
     end(&mut rig, 2);
@@ -57,8 +58,8 @@ fn ports_that_only_the_container_can_reach_are_checked() {
     let image = busybox(&ground);
     let mut rig = ground.connect();
     let serve = ["sh", "-c", "mkdir /www; echo welcome >/www/index.html; exec httpd -f -p 127.0.0.1:81 -h /www"];
-    let page = |path: &str| Check::Http(HttpCheck { port: 81, path: path.into() });
-    for (number, check) in (1..).zip([page("/"), Check::Tcp(81)]) {
+    let page = |path: &str| HealthCheck::Http(HttpCheck { port: 81, path: path.into() });
+    for (number, check) in (1..).zip([page("/"), HealthCheck::Tcp(81)]) {
         rig.start(&order(number, &serve, |spec, _| spec.health = often(check)), &image);
         until_passed(&mut rig);
         end(&mut rig, number);

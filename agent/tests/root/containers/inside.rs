@@ -1,7 +1,7 @@
 //! Tests the environment that a program has inside its container.
 
 use crate::containers::rig::{Ground, busybox, layer, lives, order, shell};
-use disco_model::services::{runner::TerminalSize, task::Exit};
+use disco_model::services::{runner::TerminalSize, task::ProcessExit};
 use std::{
     fs,
     os::unix::fs::{MetadataExt, PermissionsExt},
@@ -79,7 +79,7 @@ fn layers_users_and_the_working_folder_are_those_of_the_image() {
         (vec!["sh".into(), "-c".into()], vec!["id -u; pwd; cat /etc/motd; ls /etc/group; ls -d /l3 /l120; echo $HOME".into()]);
     let mut rig = ground.connect();
     rig.start(&order(1, &[], |_, _| {}), &image);
-    assert_eq!(rig.ended(), Exit::Code(0));
+    assert_eq!(rig.ended(), ProcessExit::Code(0));
     let output = rig.output(1);
     assert_lines(&output, &["1000", "/srv", "/l3", "/l120", "/home/app"]);
     assert!(output.iter().any(|line| line.starts_with("upper")) && !output.iter().any(|line| line == "/etc/group"), "{output:#?}");
@@ -156,10 +156,10 @@ fn the_init_process_reaps_orphans_forwards_signals_and_returns_the_programs_exit
     let mut rig = ground.connect();
     let with_init = |number, script: &str| order(number, &["sh", "-c", script], |_, container| container.init = true);
     rig.start(&with_init(1, "echo $$; exit 9"), &image);
-    assert_eq!(rig.ended(), Exit::Code(9));
+    assert_eq!(rig.ended(), ProcessExit::Code(9));
     assert_eq!(rig.output(1), ["2"]);
     rig.start(&with_init(2, "kill -11 $$"), &image);
-    assert_eq!(rig.ended(), Exit::Code(128 + 11));
+    assert_eq!(rig.ended(), ProcessExit::Code(128 + 11));
     // The inner shell ends at once, so its child loses its parent. Only the container's init process can then reap the child.
     let script = "trap 'echo bye; exit 3' TERM; (sleep 0.1 & echo $! >/orphan); \
                   while test -e /proc/$(cat /orphan); do sleep 0.05; done; echo reaped; while :; do sleep 0.05; done";
@@ -168,7 +168,7 @@ fn the_init_process_reaps_orphans_forwards_signals_and_returns_the_programs_exit
     let memory = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process still runs");
     let kib = |name: &str| memory.lines().find_map(|line| line.strip_prefix(name)?.trim().trim_end_matches(" kB").parse::<u32>().ok());
     assert!(kib("VmRSS:").is_some_and(|kib| kib <= 32), "{memory}");
-    assert_eq!(rig.stop(3, 15, 10_000), Exit::Code(3));
+    assert_eq!(rig.stop(3, 15, 10_000), ProcessExit::Code(3));
     assert_eq!(rig.output(3), ["reaped", "bye"]);
 }
 
@@ -179,19 +179,19 @@ fn a_stop_also_ends_programs_that_do_not_handle_the_signal() {
     let mut rig = ground.connect();
     let before = std::time::Instant::now();
     rig.start(&order(1, &["sleep", "1000"], |_, _| {}), &image);
-    assert_eq!(rig.stop(1, 15, 60_000), Exit::Signal(9));
+    assert_eq!(rig.stop(1, 15, 60_000), ProcessExit::Signal(9));
     // The shell ignores the signal, but the server that it has started handles it.
     let script = "sh -c 'trap \"sleep 0.2; echo saved; exit 0\" TERM; echo ready; while :; do sleep 0.05; done'; echo after";
     rig.start(&shell(2, script), &image);
     rig.line(2, |line| line == "ready");
-    assert_eq!(rig.stop(2, 15, 60_000), Exit::Code(0));
+    assert_eq!(rig.stop(2, 15, 60_000), ProcessExit::Code(0));
     let output = rig.output(2);
     assert!(output.ends_with(&["saved".to_owned(), "after".to_owned()]), "{output:?}");
     assert!(before.elapsed().as_secs() < 50, "a stop must end as soon as all processes have ended");
     image.stop_signal = "SIGUSR1".into();
     rig.start(&shell(3, "trap 'exit 5' USR1; trap 'exit 6' TERM; echo ready; while :; do sleep 0.05; done"), &image);
     rig.line(3, |line| line == "ready");
-    assert_eq!(rig.stop(3, 15, 60_000), Exit::Code(5), "the task must get the stop signal of its image");
+    assert_eq!(rig.stop(3, 15, 60_000), ProcessExit::Code(5), "the task must get the stop signal of its image");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn a_further_program_runs_with_the_same_user_environment_and_rights() {
     rig.line(1, |line| line == "ready");
     let script = "cat /tmp/file; id -u; echo $GREETING $HOME; grep -c CapBnd:.*a00425fb /proc/self/status; hostname; ls /proc | grep -c '^1$'; exit 4";
     let (text, exit) = ground.exec(1, &["sh", "-c", script], None).expect("the process runs");
-    assert_eq!((text.as_str(), exit), ("mine\n1000\nhello /home/app\n1\nweb-1\n1\n", Exit::Code(4)));
+    assert_eq!((text.as_str(), exit), ("mine\n1000\nhello /home/app\n1\nweb-1\n1\n", ProcessExit::Code(4)));
     let size = TerminalSize { rows: 33, columns: 77 };
     let (text, _) = ground
         .exec(1, &["sh", "-c", "tty; stty size; echo $TERM; echo x >/dev/tty; echo y >$(tty)"], Some(size))

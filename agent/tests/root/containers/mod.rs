@@ -16,7 +16,7 @@ mod runners;
 mod sizes;
 mod switch;
 
-use disco_model::services::task::Exit;
+use disco_model::services::task::ProcessExit;
 use rig::{Ground, HOST, busybox, order, port, shell};
 
 #[test]
@@ -25,7 +25,7 @@ fn a_container_prints_ends_and_answers_at_its_port() {
     let image = busybox(&ground);
     let mut rig = ground.connect();
     rig.start(&shell(1, "echo hello from $HOSTNAME; exit 7"), &image);
-    assert_eq!(rig.ended(), Exit::Code(7));
+    assert_eq!(rig.ended(), ProcessExit::Code(7));
     assert_eq!(rig.output(1), ["hello from web-1"]);
     let serve = "mkdir /www; echo welcome >/www/index.html; exec httpd -f -p $PORT -h /www";
     let (_, ports) = rig.start(&order(2, &["sh", "-c", serve], |spec, _| spec.ports = vec![port(80, None, false)]), &image);

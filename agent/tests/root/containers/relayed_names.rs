@@ -1,7 +1,7 @@
 //! Tests the name server of a container without root. The test plays the container, `discod links`, and a name server outside.
 
 use crate::containers::rig::{Ground, busybox, order};
-use disco_model::{network::network_options::NetworkOptions, services::container_options::Surroundings};
+use disco_model::{network::network_options::NetworkOptions, services::container_options::ContainerOptions};
 use disco_os::{frame::blocking as frame, resident};
 use minicbor::bytes::ByteVec;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -96,7 +96,7 @@ fn the_relay_asks_the_cluster_first_and_never_denies_a_name_that_it_could_not_lo
     let [open, internal] = [(2, false), (3, true)].map(|(number, internal)| {
         // Nothing listens at the first server.
         let network = Some(NetworkOptions { dns: vec!["127.0.0.8".into(), "127.0.0.9".into()], internal, ..NetworkOptions::default() });
-        let surroundings = Some(Surroundings { network, ..Surroundings::default() }.into());
+        let surroundings = Some(ContainerOptions { network, ..ContainerOptions::default() }.into());
         let mut order = order(number.into(), &["sleep", "1000"], |_, container| container.surroundings = surroundings);
         order.address = Some(Ipv4Addr::new(10, 77, 4, number).into());
         rig.start(&order, &image).0

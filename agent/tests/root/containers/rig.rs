@@ -5,13 +5,13 @@ use disco_model::{
         digest::Digest,
         ids::{ClusterId, NodeId},
     },
-    network::table::Address,
+    network::table::Ipv4Address,
     projects::secret::TaskSecrets,
     services::{
         container::{ContainerSpec, Image, ImageConfig},
         runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, RUNNER_PID, Reply, Request},
         service::{PortSpec, ServiceSpec},
-        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use disco_os::{frame, process::ProcessRecord, syscall, syscall::SIGKILL};
@@ -261,7 +261,7 @@ impl Ground {
         task: u64,
         command: &[&str],
         terminal: Option<disco_model::services::runner::TerminalSize>,
-    ) -> Result<(String, Exit), String> {
+    ) -> Result<(String, ProcessExit), String> {
         let stream = UnixStream::connect(self.tasks().join(disco_model::services::runner::SOCKET)).expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let order = ExecOrder {
@@ -395,14 +395,14 @@ impl Rig {
         self.try_start(order, image).unwrap_or_else(|why| panic!("the container did not start: {why}"))
     }
 
-    pub fn ended(&mut self) -> Exit {
+    pub fn ended(&mut self) -> ProcessExit {
         match self.event().1 {
             TaskEvent::Ended(exit) => exit,
             other => panic!("the container should have ended: {other:?}"),
         }
     }
 
-    pub fn stop(&mut self, number: u64, signal: u32, timeout_ms: u64) -> Exit {
+    pub fn stop(&mut self, number: u64, signal: u32, timeout_ms: u64) -> ProcessExit {
         self.call(TaskCall::Stop { number: TaskNumber(number), signal, timeout_ms, failure: None, drains: false }, None);
         self.ended()
     }
@@ -430,14 +430,14 @@ impl Rig {
         self.start(order, image);
         let exit = self.ended();
         let output = self.output(order.number.0);
-        assert_eq!(exit, Exit::Code(0), "{output:#?}");
+        assert_eq!(exit, ProcessExit::Code(0), "{output:#?}");
         output
     }
 }
 
 /// In a block of its own.
-pub fn address_of(task: u64) -> Address {
-    Address(0x0a4d_0402 + 16 * task as u32)
+pub fn address_of(task: u64) -> Ipv4Address {
+    Ipv4Address(0x0a4d_0402 + 16 * task as u32)
 }
 
 fn words(words: &[&str]) -> Vec<String> {

@@ -4,7 +4,7 @@ use crate::containers::rig::{Ground, busybox, lives, order, port, shell};
 use disco_model::services::{
     container::{Mount, MountSource},
     runner::TerminalSize,
-    task::{Exit, TaskEvent},
+    task::{ProcessExit, TaskEvent},
 };
 use disco_os::process;
 use std::{fs, net::SocketAddr, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
@@ -84,18 +84,18 @@ fn ports_further_programs_and_a_new_runner_work_as_with_root() {
     let secret = ground.network.inside(|| std::net::TcpListener::bind("127.0.0.1:7777").expect("the port is free"));
     let visit = format!("wget -q -O - http://{HOST}:{}/; nc -w 1 127.0.0.1 7777 </dev/null 2>/dev/null || echo refused", others[&80]);
     let (text, exit) = ground.exec(1, &["sh", "-c", &visit], None).expect("the program starts");
-    assert_eq!((text.lines().next(), text.lines().last(), exit), (Some("fine"), Some("refused"), Exit::Code(0)));
+    assert_eq!((text.lines().next(), text.lines().last(), exit), (Some("fine"), Some("refused"), ProcessExit::Code(0)));
     drop(secret);
     let size = TerminalSize { rows: 33, columns: 77 };
     let (text, exit) = ground.exec(1, &["su", "app", "-c", "tty; stty size; id -u; exit 4"], Some(size)).expect("the program starts");
-    assert_eq!((text.as_str(), exit), ("/dev/pts/0\r\n33 77\r\n1000\r\n", Exit::Code(4)));
+    assert_eq!((text.as_str(), exit), ("/dev/pts/0\r\n33 77\r\n1000\r\n", ProcessExit::Code(4)));
 
     ground.kill_runner();
     let mut rig = ground.connect_as(HOST);
     let is_same = |event: &TaskEvent| matches!(event, TaskEvent::Up { pid: now, ports: open, .. } if (*now, open) == (pid, &ports));
     assert!(is_same(&rig.found[&1]), "{:?}", rig.found[&1]);
     page(ports[&80]);
-    assert_eq!(ground.exec(1, &["echo", "in"], None), Ok(("in\n".into(), Exit::Code(0))));
+    assert_eq!(ground.exec(1, &["echo", "in"], None), Ok(("in\n".into(), ProcessExit::Code(0))));
     rig.stop(1, 15, 60_000);
     assert!(!lives(pid));
     let closed = SocketAddr::new(HOST.parse().expect("an address"), ports[&80]);

@@ -5,7 +5,7 @@ use disco_model::{
     base::codec,
     services::{
         container::{Mount, MountSource},
-        task::{Exit, TaskEvent},
+        task::{ProcessExit, TaskEvent},
     },
 };
 use disco_os::process;
@@ -28,9 +28,9 @@ fn a_container_outlives_its_runner_with_its_port() {
     let page = format!("until busybox wget -q -O - http://{}:{}/; do sleep 0.05; done", crate::containers::rig::HOST, ports[&80]);
     assert_eq!(ground.network.text(&page), "fine\n");
     if matches!(rig.found[&2], TaskEvent::Up { .. }) {
-        assert!([Exit::Code(7), Exit::Unknown].contains(&rig.ended()));
+        assert!([ProcessExit::Code(7), ProcessExit::Unknown].contains(&rig.ended()));
     }
-    assert_eq!(ground.exec(1, &["echo", "in"], None), Ok(("in\n".into(), Exit::Code(0))));
+    assert_eq!(ground.exec(1, &["echo", "in"], None), Ok(("in\n".into(), ProcessExit::Code(0))));
     rig.stop(1, 9, 0);
     ground.assert_clean();
 }
@@ -41,10 +41,10 @@ fn a_task_never_runs_twice_even_if_its_record_says_that_it_has_ended() {
     let image = busybox(&ground);
     let (first, _) = ground.connect().start(&shell(1, "sleep 1000"), &image);
     ground.kill_runner();
-    let record = TaskFile { exit: Some(Exit::Unknown), ..ground.recorded().remove(0) };
+    let record = TaskFile { exit: Some(ProcessExit::Unknown), ..ground.recorded().remove(0) };
     fs::write(ground.tasks().join("1/task"), codec::encode(&record)).expect("the disk works");
     let mut rig = ground.connect();
-    assert_eq!((&rig.found[&1], lives(first)), (&TaskEvent::Ended(Exit::Unknown), true));
+    assert_eq!((&rig.found[&1], lives(first)), (&TaskEvent::Ended(ProcessExit::Unknown), true));
     let (second, _) = rig.start(&shell(1, "sleep 1000"), &image);
     assert!(!lives(first) && lives(second));
     rig.stop(1, 9, 0);

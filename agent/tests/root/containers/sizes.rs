@@ -1,7 +1,7 @@
 //! Tests volumes with a size limit. These tests need loop devices.
 
 use crate::containers::rig::{Ground, Rig, busybox, layer, order};
-use disco_copies::{Folder, Options, Secret};
+use disco_copies::{CopyOptions, FolderStorage, RepositorySecret};
 use disco_model::services::{
     container::{ImageConfig, Mount, MountSource},
     task::{TaskEvent, TaskOrder},
@@ -161,8 +161,8 @@ fn a_copy_of_a_large_volume_clones_what_has_changed() {
         }
         Ok(())
     };
-    let (mut place, secret, spool) = (Folder(ground.path().join("repository")), Secret([1; 32]), ground.path().to_owned());
-    let options = Options { spool, spool_bytes_max: 0, host: "n1".into(), tags: vec![], skip: vec![], pause_max: BOUND, parent: None };
+    let (mut place, secret, spool) = (FolderStorage(ground.path().join("repository")), RepositorySecret([1; 32]), ground.path().to_owned());
+    let options = CopyOptions { spool, spool_bytes_max: 0, host: "n1".into(), tags: vec![], skip: vec![], pause_max: BOUND, parent: None };
     disco_copies::create(&mut place, &secret).expect("a repository");
     let copied = disco_copies::copy(&mut place, &secret, &[("data", &data)], &options, &mut pause).expect("a copy");
     assert!(copied.is_cloned && copied.files == 3, "{copied:?}");

@@ -4,7 +4,7 @@ use crate::containers::rig::{Ground, Rig, address_of};
 use disco_model::{
     network::{
         switch::SwitchOrder,
-        table::{Address, Member, NetworkTable, Seat},
+        table::{Ipv4Address, NetworkService, NetworkTable, TaskAddress},
     },
     services::{
         runner::{LinkAnswer, LinkRequest, Request, SOCKET},
@@ -38,15 +38,16 @@ impl Way {
 
 /// Seats the tasks 1 to 3 as three services without links.
 async fn hold(ground: &Ground, host: &str) -> io::Result<UnixStream> {
-    let (mut stream, own) = (Async::<UnixStream>::connect(ground.tasks().join(SOCKET)).await?, Address(address_of(0).range().0 + 1));
+    let (mut stream, own) = (Async::<UnixStream>::connect(ground.tasks().join(SOCKET)).await?, Ipv4Address(address_of(0).range().0 + 1));
     frame::send(&mut stream, &Request::Link(LinkRequest::Switch { own, host: host.into() })).await?;
     assert_eq!(frame::receive(&mut stream).await?, Some(LinkAnswer::Switch { has_tun: true }));
     for _ in 0..5 {
         descriptor::receive(&stream).await?;
     }
     let member = |task: u64| {
-        let seat = Seat { task: TaskNumber(task), node: ground.node, address: address_of(task), is_direct: true, ..Seat::default() };
-        (task.to_string(), Member { blocks: vec![seat.address.block()], seats: vec![seat], ..Member::default() })
+        let seat =
+            TaskAddress { task: TaskNumber(task), node: ground.node, address: address_of(task), is_direct: true, ..TaskAddress::default() };
+        (task.to_string(), NetworkService { blocks: vec![seat.address.block()], seats: vec![seat], ..NetworkService::default() })
     };
     let table = NetworkTable { own, members: (1..=3).map(member).collect(), ..NetworkTable::default() };
     frame::send(

@@ -6,7 +6,7 @@ use crate::images::{
     registry::{Registry, config, digest},
     rig::{Rig, block_on, image},
 };
-use agent::drivers::images::Login;
+use agent::drivers::images::RegistryLogin;
 use disco_model::base::digest::Digest;
 use futures_lite::{FutureExt, future::zip};
 use serde_json::json;
@@ -70,7 +70,7 @@ fn a_layer_arrives_in_pieces_from_another_host_with_tokens_that_expire() {
     });
     let rig = Rig::new();
     let name = format!("{}/acme/app:1", proxy.address);
-    let login = |password: &str| Some(Login { user: "user".into(), password: password.into() });
+    let login = |password: &str| Some(RegistryLogin { user: "user".into(), password: password.into() });
     block_on(async {
         let refused = rig.images.resolve(&name, login("wrong")).await.expect_err("the password is wrong");
         assert!(refused.contains("login refused") && refused.contains("`user`"), "{refused}");

@@ -9,7 +9,7 @@ mod rig;
 mod sources;
 mod store;
 
-use agent::drivers::images::Login;
+use agent::drivers::images::RegistryLogin;
 use archive::Archive;
 use registry::{Registry, USER, digest};
 use rig::{Rig, block_on, image};
@@ -24,7 +24,7 @@ fn an_image_comes_from_a_private_registry_to_the_runner() {
     let digests: Vec<_> = layers.iter().map(|layer| digest(layer)).collect();
     let pushed = registry.push("acme/app", "1.0", &layers, json!({ "Cmd": ["/bin/app"], "Env": ["A=1"], "User": "7" }));
     let name = format!("{}/acme/app:1.0", registry.address);
-    let login = |password: &str| Some(Login { user: USER.0.into(), password: password.into() });
+    let login = |password: &str| Some(RegistryLogin { user: USER.0.into(), password: password.into() });
 
     let why = block_on(Rig::new().images.resolve(&name, login(USER.1))).expect_err("no trusted CA signed the registry's certificate");
     assert!(why.contains("does not trust") && why.contains("update-ca-certificates"), "{why}");

@@ -1,6 +1,6 @@
 //! Helpers for tests of images: sets up the image store of one node, and starts the node's runner.
 
-use agent::drivers::images::{Images, Setting};
+use agent::drivers::images::{ImageSettings, Images};
 use disco_model::{
     base::digest::Digest,
     services::{
@@ -40,7 +40,8 @@ impl Rig {
     pub fn trusting(authorities: Option<PathBuf>) -> Rig {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let program = env!("CARGO_BIN_EXE_discod").into();
-        let setting = Setting { folder: folder.path().join("images"), program, authorities, patience: Some(PATIENCE), mirrors: Vec::new() };
+        let setting =
+            ImageSettings { folder: folder.path().join("images"), program, authorities, patience: Some(PATIENCE), mirrors: Vec::new() };
         Rig { images: Images::open(setting).expect("the disk works"), folder }
     }
 
@@ -52,8 +53,13 @@ impl Rig {
         let script = format!("#!/bin/sh\nexec env -i {variables} {} \"$@\"", env!("CARGO_BIN_EXE_discod"));
         let written = Command::new("sh").args(["-c", r#"echo "$0" >"$1" && chmod +x "$1""#, &script]).arg(&program).status();
         assert!(written.expect("sh runs").success());
-        let setting =
-            Setting { folder: folder.path().join("images"), program, authorities: Some(authorities), patience: Some(PATIENCE), mirrors };
+        let setting = ImageSettings {
+            folder: folder.path().join("images"),
+            program,
+            authorities: Some(authorities),
+            patience: Some(PATIENCE),
+            mirrors,
+        };
         Rig { images: Images::open(setting).expect("the disk works"), folder }
     }
 

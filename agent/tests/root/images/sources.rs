@@ -6,7 +6,7 @@ use crate::images::{
     registry::{ECR, Registry, USER, digest},
     rig::{Rig, block_on, image},
 };
-use agent::drivers::images::Login;
+use agent::drivers::images::RegistryLogin;
 use disco_model::base::digest::Digest;
 use serde_json::json;
 use std::sync::{
@@ -18,11 +18,11 @@ fn layer(text: &str) -> Vec<u8> {
     Archive::default().file("file", text).end()
 }
 
-fn login(user: &str, password: &str) -> Option<Login> {
-    Some(Login { user: user.into(), password: password.into() })
+fn login(user: &str, password: &str) -> Option<RegistryLogin> {
+    Some(RegistryLogin { user: user.into(), password: password.into() })
 }
 
-fn pull(rig: &Rig, name: &str, login: Option<Login>) -> Result<Digest, String> {
+fn pull(rig: &Rig, name: &str, login: Option<RegistryLogin>) -> Result<Digest, String> {
     block_on(async {
         let digest = rig.images.resolve(name, login.clone()).await?;
         rig.images.fetch(&image(name.into(), digest), login, |_| {}).await.map(|_| digest).map_err(String::from)

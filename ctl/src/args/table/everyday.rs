@@ -21,7 +21,7 @@ pub enum EverydayCommand {
         volumes: bool,
         yes: bool,
     },
-    Ps(Ps),
+    Ps(PsArgs),
     /// `stops`: running services are removed too.
     Rm {
         services: Vec<String>,
@@ -51,7 +51,7 @@ pub enum EverydayCommand {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Up {
+pub struct UpArgs {
     /// `first` is empty without `-f`.
     pub files: ComposeFiles,
     pub services: Vec<String>,
@@ -71,7 +71,7 @@ pub struct Up {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ps {
+pub struct PsArgs {
     pub services: Vec<String>,
     pub quiet: bool,
     pub stale: bool,
@@ -84,7 +84,7 @@ pub struct Ps {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Build {
+pub struct BuildArgs {
     pub services: Vec<String>,
     pub arguments: BTreeMap<String, String>,
     pub no_cache: bool,
@@ -94,7 +94,7 @@ pub struct Build {
 
 /// What `disco config` prints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Config {
+pub enum ConfigOutput {
     Yaml,
     Json,
     Nothing,
@@ -117,9 +117,9 @@ pub(super) const NO_COLOR: Flag = switch("no-color", "no colours");
 pub(super) const QUIET_PULL: Flag = switch("quiet-pull", "accepted: only a terminal gets bars");
 const QUIET: Flag = Flag { short: Some('q'), ..switch("quiet", "accepted") };
 
-fn up(w: &ParsedArguments) -> Result<Up, Failure> {
+fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
     let seconds = |text: &str| text.parse().map_err(|_| Failure::error(format!("`{text}` is not a number of seconds")));
-    let up = Up {
+    let up = UpArgs {
         files: typed_files(w, None),
         services: w.rest(0),
         detach: w.switch("detach") || w.switch("wait"),
@@ -203,7 +203,7 @@ services running.",
         flags: &[YES],
         summary: "the same as `up --watch`",
         about: "",
-        parse: |w| Ok(Command::Up(Up { services: w.rest(0), yes: w.switch("yes"), watches: true, ..Up::default() })),
+        parse: |w| Ok(Command::Up(UpArgs { services: w.rest(0), yes: w.switch("yes"), watches: true, ..UpArgs::default() })),
     },
     Spec {
         words: &["build"],
@@ -219,7 +219,7 @@ services running.",
         about: "The images go to the cluster. No service changes.",
         parse: |w| {
             let (no_cache, pull, yes) = (w.switch("no-cache"), w.switch("pull"), w.switch("yes"));
-            Ok(Command::Build(Build { services: w.rest(0), arguments: variables(w.values("build-arg")), no_cache, pull, yes }))
+            Ok(Command::Build(BuildArgs { services: w.rest(0), arguments: variables(w.values("build-arg")), no_cache, pull, yes }))
         },
     },
     Spec {
@@ -237,10 +237,14 @@ services running.",
         summary: "check the Compose files, and print them as one",
         about: "Variables are replaced, so the output may contain passwords. It needs no cluster.",
         parse: |w| {
-            let section = ["services", "volumes", "networks"].into_iter().find(|section| w.switch(section)).map(Config::Names);
-            let others = [("quiet", Config::Nothing), ("images", Config::Images), ("profiles", Config::Profiles)];
+            let section = ["services", "volumes", "networks"].into_iter().find(|section| w.switch(section)).map(ConfigOutput::Names);
+            let others = [("quiet", ConfigOutput::Nothing), ("images", ConfigOutput::Images), ("profiles", ConfigOutput::Profiles)];
             let other = others.into_iter().find(|(flag, _)| w.switch(flag)).map(|(_, wish)| wish);
-            Ok(Command::Config(other.or(section).unwrap_or(if w.value("format") == Some("json") { Config::Json } else { Config::Yaml })))
+            Ok(Command::Config(other.or(section).unwrap_or(if w.value("format") == Some("json") {
+                ConfigOutput::Json
+            } else {
+                ConfigOutput::Yaml
+            })))
         },
     },
     Spec {
@@ -316,7 +320,7 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         parse: |w| {
             let (quiet, stale, names, lines) =
                 (w.switch("quiet"), w.switch("stale"), w.switch("services"), w.value("format") == Some("json"));
-            Ok(Command::Everyday(EverydayCommand::Ps(Ps {
+            Ok(Command::Everyday(EverydayCommand::Ps(PsArgs {
                 services: w.rest(0),
                 quiet,
                 stale,

@@ -10,11 +10,11 @@ use crate::{
 };
 use disco_model::{
     base::limits,
-    cluster::{admin::Scope, node::Role},
+    cluster::{admin::AdminScope, node::Role},
     machines::instance::InstanceDesired,
     projects::{
-        permissions::{Permission, Rights},
-        project::Project,
+        permissions::{Permission, Permissions},
+        project::ProjectName,
     },
 };
 
@@ -87,7 +87,7 @@ pub enum CaCommand {
     /// automatically.
     IssueLine {
         name: Option<String>,
-        scope: Scope,
+        scope: AdminScope,
     },
     /// Write a certificate, its key and the nodes' addresses to `.disco/` in `folder`.
     IssueFolder {
@@ -113,7 +113,7 @@ pub enum CaCommand {
 
 /// What `disco upgrade` installs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Upgrade {
+pub struct UpgradeArgs {
     /// Paths of programs, one for each architecture. Empty: the programs that `disco bootstrap` would install.
     pub binaries: Vec<String>,
     /// Return to the programs from before the last upgrade.
@@ -402,7 +402,7 @@ fn upgrade(words: &ParsedArguments) -> Result<Command, Failure> {
     if !(10_000..=3_600_000).contains(&within_ms) {
         return Err(Failure::error("--within must be between 10s and 1h"));
     }
-    Ok(Command::Upgrade(Upgrade { binaries, back, within_ms }))
+    Ok(Command::Upgrade(UpgradeArgs { binaries, back, within_ms }))
 }
 
 fn instance(words: &ParsedArguments, desired: InstanceDesired) -> Result<Command, Failure> {
@@ -445,29 +445,29 @@ fn issue(words: &ParsedArguments) -> Result<Command, Failure> {
     let value = |flag| words.value(flag).map(str::to_owned);
     let name = value("name");
     Ok(Command::Ca(match (words.operand(0), scope(words)?) {
-        (None, Scope::Admin) => {
+        (None, AdminScope::Admin) => {
             return Err(Failure::error("`disco ca issue` needs DIR").hint("`-` prints a line for `disco connect` instead"));
         }
         (Some("-") | None, scope) => CaCommand::IssueLine { name, scope },
-        (Some(folder), Scope::Admin) => CaCommand::IssueFolder { folder: folder.to_owned(), name },
+        (Some(folder), AdminScope::Admin) => CaCommand::IssueFolder { folder: folder.to_owned(), name },
         (Some(_), scope) => {
-            let flag = if scope == Scope::Read { "--read" } else { "--deploy" };
+            let flag = if scope == AdminScope::Read { "--read" } else { "--deploy" };
             return Err(Failure::error(format!("`{flag}` prints a line, and writes no folder")).hint("leave DIR out"));
         }
     }))
 }
 
-fn scope(words: &ParsedArguments) -> Result<Scope, Failure> {
+fn scope(words: &ParsedArguments) -> Result<AdminScope, Failure> {
     match (words.value("deploy"), words.switch("read"), words.value("allow")) {
         (None, _, Some(_)) => Err(Failure::error("`--allow` needs `--deploy PROJECT`")),
-        (None, read, None) => Ok(if read { Scope::Read } else { Scope::Admin }),
+        (None, read, None) => Ok(if read { AdminScope::Read } else { AdminScope::Admin }),
         (Some(_), true, _) => Err(Failure::error("a certificate is either for `--deploy` or for `--read`")),
         (Some(project), false, allow) => {
-            let project = Project::parse(project).ok_or_else(|| Failure::error(format!("`{project}` is not a valid project name")))?;
+            let project = ProjectName::parse(project).ok_or_else(|| Failure::error(format!("`{project}` is not a valid project name")))?;
             let (allow, known) = (allow.unwrap_or_default(), Permission::ALL.map(Permission::as_str).join(", "));
             let unknown =
                 || Failure::error(format!("`--allow` cannot be `{allow}`")).hint(format!("choose from {known}, with commas between them"));
-            Ok(Scope::Deploy(project, Rights::parse(allow).ok_or_else(unknown)?))
+            Ok(AdminScope::Deploy(project, Permissions::parse(allow).ok_or_else(unknown)?))
         }
     }
 }
@@ -514,12 +514,12 @@ mod tests {
             ("node drain n1", Command::Node(NodeCommand::Drain { node: "n1".into(), off: false, wait: true })),
             ("ca issue /home/b/lab", Command::Ca(CaCommand::IssueFolder { folder: "/home/b/lab".into(), name: None })),
             ("ca issue lab --name anna", Command::Ca(CaCommand::IssueFolder { folder: "lab".into(), name: Some("anna".into()) })),
-            ("ca issue - --name anna", Command::Ca(CaCommand::IssueLine { name: Some("anna".into()), scope: Scope::Admin })),
+            ("ca issue - --name anna", Command::Ca(CaCommand::IssueLine { name: Some("anna".into()), scope: AdminScope::Admin })),
             (
                 "ca issue --deploy /",
-                Command::Ca(CaCommand::IssueLine { name: None, scope: Scope::Deploy(Project::FIRST, Rights::default()) }),
+                Command::Ca(CaCommand::IssueLine { name: None, scope: AdminScope::Deploy(ProjectName::FIRST, Permissions::default()) }),
             ),
-            ("ca issue --read", Command::Ca(CaCommand::IssueLine { name: None, scope: Scope::Read })),
+            ("ca issue --read", Command::Ca(CaCommand::IssueLine { name: None, scope: AdminScope::Read })),
             ("ca ls", Command::Ca(CaCommand::Ls { stale: false })),
             ("ca revoke anna --yes", Command::Ca(CaCommand::Revoke { name: "anna".into(), yes: true })),
             ("ca rotate --force --yes", Command::Ca(CaCommand::Rotate { force: true, wait_ms: 60_000, yes: true })),
@@ -529,10 +529,10 @@ mod tests {
             ("node demote n1", Command::Node(NodeCommand::Prefer { node: "n1".into(), role: Role::Worker })),
             ("node drain n1 --off", Command::Node(NodeCommand::Drain { node: "n1".into(), off: true, wait: true })),
             ("upgrade --finish --yes", Command::UpgradeFinish { yes: true }),
-            ("upgrade --back", Command::Upgrade(Upgrade { binaries: vec![], back: true, within_ms: 90_000 })),
+            ("upgrade --back", Command::Upgrade(UpgradeArgs { binaries: vec![], back: true, within_ms: 90_000 })),
             (
                 "upgrade a b --within 2m",
-                Command::Upgrade(Upgrade { binaries: vec!["a".into(), "b".into()], back: false, within_ms: 120_000 }),
+                Command::Upgrade(UpgradeArgs { binaries: vec!["a".into(), "b".into()], back: false, within_ms: 120_000 }),
             ),
         ]);
     }

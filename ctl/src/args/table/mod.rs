@@ -15,19 +15,19 @@ mod services;
 mod values;
 mod volumes;
 
-pub use everyday::{Autostart, Build, Config, EverydayCommand, Ps, Up};
+pub use everyday::{Autostart, BuildArgs, ConfigOutput, EverydayCommand, PsArgs, UpArgs};
 pub use folder::NodeImage;
 pub use images::ImageCommand;
 pub use links::LinkCommand;
-pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, Upgrade};
+pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, UpgradeArgs};
 pub use projects::ProjectCommand;
-pub use services::{Logs, Run, ServiceCommand};
+pub use services::{LogsArgs, RunArgs, ServiceCommand};
 pub use values::{KvCommand, SecretCommand};
 pub use volumes::VolumeCommand;
 
 use super::spec::{self, Flag, Operand};
 use crate::terminal::message::Failure;
-use disco_model::{base::spelling::nearest, projects::deploy::DeployWish};
+use disco_model::{base::spelling::nearest, projects::deploy::DeployRequest};
 use std::net::SocketAddr;
 
 /// A row of the table: one command.
@@ -41,9 +41,9 @@ pub enum Command {
     Help(Vec<String>),
     Version,
     Manual,
-    Up(Up),
-    Build(Build),
-    Config(Config),
+    Up(UpArgs),
+    Build(BuildArgs),
+    Config(ConfigOutput),
     Autostart(Autostart),
     Everyday(EverydayCommand),
     InitImage(NodeImage),
@@ -77,7 +77,7 @@ pub enum Command {
     /// The file with the line that `disco ca issue -` printed. `-`: standard input.
     Connect(String),
     Ca(CaCommand),
-    Upgrade(Upgrade),
+    Upgrade(UpgradeArgs),
     UpgradeFinish {
         yes: bool,
     },
@@ -116,13 +116,13 @@ pub enum Command {
     },
     Project(ProjectCommand),
     Service(ServiceCommand),
-    Logs(Logs),
+    Logs(LogsArgs),
     /// The logs of these services, or else of all in the project. `service` is empty.
-    LogsOfMany(Vec<String>, Logs),
+    LogsOfMany(Vec<String>, LogsArgs),
     /// `service` is empty.
-    BuildLogs(Logs),
+    BuildLogs(LogsArgs),
     Deploy {
-        wish: Option<DeployWish>,
+        wish: Option<DeployRequest>,
         wait: bool,
     },
     DeployTask,
@@ -162,7 +162,7 @@ pub enum Command {
         /// `USER` or `USER:GROUP`; `None`: the task's user.
         user: Option<String>,
     },
-    Run(Run),
+    Run(RunArgs),
     Eval(String),
     Repl,
     Destroy {

@@ -2,7 +2,7 @@
 
 use super::{Command, STALE, Spec, YES, needs, switch, valued};
 use crate::{args::spec::ParsedArguments, terminal::message::Failure};
-use disco_model::projects::deploy::DeployWish;
+use disco_model::projects::deploy::DeployRequest;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProjectCommand {
@@ -52,9 +52,10 @@ or if new commits cannot arrive.",
 ];
 
 fn deploy(words: &ParsedArguments) -> Result<Command, Failure> {
-    let pin = words.value("commit").map(|commit| DeployWish::Pin(commit.into()));
-    let mut wishes =
-        [words.switch("retry").then_some(DeployWish::Retry), pin, words.switch("unpin").then_some(DeployWish::Unpin)].into_iter().flatten();
+    let pin = words.value("commit").map(|commit| DeployRequest::Pin(commit.into()));
+    let mut wishes = [words.switch("retry").then_some(DeployRequest::Retry), pin, words.switch("unpin").then_some(DeployRequest::Unpin)]
+        .into_iter()
+        .flatten();
     match (wishes.next(), wishes.next()) {
         (wish, None) => Ok(Command::Deploy { wish, wait: !words.switch("no-wait") }),
         _ => Err(Failure::error("give only one of --retry, --commit and --unpin")),
@@ -71,7 +72,7 @@ mod tests {
         each_line_means([
             ("project ls", Command::Project(ProjectCommand::Ls { stale: false })),
             ("project rm blog --yes", Command::Project(ProjectCommand::Rm { name: "blog".into(), yes: true })),
-            ("deploy --commit ab12", Command::Deploy { wish: Some(DeployWish::Pin("ab12".into())), wait: true }),
+            ("deploy --commit ab12", Command::Deploy { wish: Some(DeployRequest::Pin("ab12".into())), wait: true }),
             ("connect -", Command::Connect("-".into())),
         ]);
     }

@@ -17,7 +17,7 @@ use disco_model::base::limits;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Run {
+pub struct RunArgs {
     pub service: String,
     /// Empty: the service's own.
     pub command: Vec<String>,
@@ -77,7 +77,7 @@ pub enum ServiceCommand {
 
 /// What `disco logs` prints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Logs {
+pub struct LogsArgs {
     pub service: String,
     pub task: Option<String>,
     pub follow: bool,
@@ -290,7 +290,7 @@ fn run(w: &ParsedArguments) -> Result<Command, Failure> {
         has_ports: w.switch("service-ports"),
     };
     let (terminal, no_deps, yes) = (!w.switch("no-terminal"), w.switch("no-deps"), w.switch("yes"));
-    Ok(Command::Run(Run { service: w.required(0), command: w.rest(1), terminal, no_deps, yes, changes }))
+    Ok(Command::Run(RunArgs { service: w.required(0), command: w.rest(1), terminal, no_deps, yes, changes }))
 }
 
 fn user(words: &ParsedArguments) -> Result<Option<String>, Failure> {
@@ -325,7 +325,7 @@ fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
         let lines = text.parse::<u32>().ok().filter(|n| *n > 0);
         lines.ok_or_else(|| Failure::error(format!("`{text}` is not a number of lines")).hint("give a whole number, 1 or more"))
     });
-    let wanted = Logs {
+    let wanted = LogsArgs {
         service: String::new(),
         task: words.value("task").map(str::to_owned),
         follow: words.switch("follow"),
@@ -337,7 +337,7 @@ fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
     match (&words.operands[..], words.switch("build")) {
         ([], true) => Ok(Command::BuildLogs(wanted)),
         (_, true) => Err(Failure::error("`--build` takes no service").hint("name the project with `--project`")),
-        ([service], _) => Ok(Command::Logs(Logs { service: service.clone(), ..wanted })),
+        ([service], _) => Ok(Command::Logs(LogsArgs { service: service.clone(), ..wanted })),
         _ if wanted.task.is_some() || wanted.requests => Err(Failure::error("--task and --requests need exactly one SERVICE")),
         (services, _) => Ok(Command::LogsOfMany(services.to_vec(), wanted)),
     }
@@ -348,8 +348,8 @@ mod tests {
     use super::*;
     use crate::{args::tests::each_line_means, terminal::local_time::LocalTime};
 
-    fn web() -> Logs {
-        Logs { service: "web".into(), task: None, follow: false, since: None, tail: None, times: false, requests: false }
+    fn web() -> LogsArgs {
+        LogsArgs { service: "web".into(), task: None, follow: false, since: None, tail: None, times: false, requests: false }
     }
 
     #[test]
@@ -367,7 +367,7 @@ mod tests {
             ("logs web", Command::Logs(web())),
             (
                 "logs -f web --since 5m --task web.3 --tail 10 --times",
-                Command::Logs(Logs {
+                Command::Logs(LogsArgs {
                     task: Some("web.3".into()),
                     follow: true,
                     since: Some(Since::Ago(300_000)),
@@ -378,9 +378,9 @@ mod tests {
             ),
             (
                 "logs web --since 14:30 -n 3",
-                Command::Logs(Logs { since: LocalTime::parse("14:30").map(Since::At), tail: Some(3), ..web() }),
+                Command::Logs(LogsArgs { since: LocalTime::parse("14:30").map(Since::At), tail: Some(3), ..web() }),
             ),
-            ("logs web --requests", Command::Logs(Logs { requests: true, ..web() })),
+            ("logs web --requests", Command::Logs(LogsArgs { requests: true, ..web() })),
             ("top", Command::Top),
             ("cp notes web.3:/srv/", Command::Copy { from: "notes".into(), to: "web.3:/srv/".into() }),
             ("exec -u 33:33 web", Command::Exec { task: "web".into(), command: vec![], terminal: true, user: Some("33:33".into()) }),
@@ -398,10 +398,10 @@ mod tests {
                 "exec web -- ls -- a",
                 Command::Exec { task: "web".into(), command: ["ls", "--", "a"].map(str::to_owned).into(), terminal: true, user: None },
             ),
-            ("run web", Command::Run(Run { service: "web".into(), command: vec![], terminal: true, ..Run::default() })),
+            ("run web", Command::Run(RunArgs { service: "web".into(), command: vec![], terminal: true, ..RunArgs::default() })),
             (
                 "run -T web -- ls -T",
-                Command::Run(Run { service: "web".into(), command: ["ls", "-T"].map(str::to_owned).into(), ..Run::default() }),
+                Command::Run(RunArgs { service: "web".into(), command: ["ls", "-T"].map(str::to_owned).into(), ..RunArgs::default() }),
             ),
             ("eval cluster.name", Command::Eval("cluster.name".into())),
             ("repl", Command::Repl),

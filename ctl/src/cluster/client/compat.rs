@@ -9,7 +9,7 @@
 //! for good once it has seen that its cluster has finished the upgrade.
 
 use super::{Client, Key};
-use disco_pki::{Expected, Managers, Subject, Trust};
+use disco_pki::{ExpectedServer, KnownManagers, Subject, TlsTrust};
 use proto::{
     Channel, ChannelLimits, Spawner,
     v1::{self, disco_client::DiscoClient},
@@ -38,17 +38,17 @@ impl Client {
 }
 
 /// Returns the connection only if the node at `address` proves that it is one of these managers.
-async fn proven(spawner: &Spawner, address: &str, trust: &Arc<Trust>, managers: &Managers) -> Option<DiscoClient<Channel>> {
+async fn proven(spawner: &Spawner, address: &str, trust: &Arc<TlsTrust>, managers: &KnownManagers) -> Option<DiscoClient<Channel>> {
     if trust.refuses_unproven() {
         return None;
     }
-    let tls = trust.client_tls(Expected::Unproven(managers.clone(), Arc::default()));
+    let tls = trust.client_tls(ExpectedServer::Unproven(managers.clone(), Arc::default()));
     let channel = Channel::tcp(spawner.clone(), address.to_owned(), tls, ChannelLimits::default());
     let key = disco_pki::new_key();
     let csr = disco_pki::new_csr(&key).ok()?;
     let reply = channel.admin_client().issue_admin(v1::IssueAdminRequest { csr, ..Default::default() }).await.ok()?.into_inner();
     let (known, _) = trust.certificates()?;
-    let signed = Trust::new();
+    let signed = TlsTrust::new();
     signed.install_all(&[reply.certificate], &key, known).ok()?;
     matches!(signed.identity()?.subject, Subject::Admin(_)).then(|| channel.admin_client())
 }

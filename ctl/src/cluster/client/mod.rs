@@ -19,9 +19,9 @@ use crate::{
 use disco_model::{
     base::{ids::NodeId, limits},
     machines::instance::parameter,
-    refusal::Reason,
+    refusal::RefusalReason,
 };
-use disco_pki::{Expected, Managers, PkiError, Trust};
+use disco_pki::{ExpectedServer, KnownManagers, PkiError, TlsTrust};
 use proto::{
     Channel, ChannelLimits, Spawner, TransportError,
     v1::{self, disco_client::DiscoClient},
@@ -71,12 +71,12 @@ pub enum CallError {
     Refused { code: Code, why: String, coded: ErrorCode },
     /// No node answered in time. If the request was a write, the cluster may have applied it.
     #[error("no node of the cluster answers")]
-    Unanswered { tried: Vec<(String, String)>, remedy: Remedy },
+    Unanswered { tried: Vec<(String, String)>, remedy: ConnectionHint },
 }
 
 /// What the user can do if no node answers. If the nodes fail in different ways, the last of their remedies applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Remedy {
+pub enum ConnectionHint {
     Start,
     /// Like `Start`, in a folder that knows no manager yet.
     Seeds,
@@ -88,35 +88,35 @@ pub enum Remedy {
     OtherSocket,
 }
 
-impl Remedy {
-    pub fn of(status: &Status) -> Remedy {
+impl ConnectionHint {
+    pub fn of(status: &Status) -> ConnectionHint {
         match TransportError::verdict(status) {
-            Some(PkiError::UnknownManager(_)) => Remedy::Managers,
-            Some(PkiError::NotAManager(_)) => Remedy::Start,
-            _ if TransportError::rejected(status).is_some() || code_of(status) == "unlisted" => Remedy::Certificate,
-            _ => Remedy::Start,
+            Some(PkiError::UnknownManager(_)) => ConnectionHint::Managers,
+            Some(PkiError::NotAManager(_)) => ConnectionHint::Start,
+            _ if TransportError::rejected(status).is_some() || code_of(status) == "unlisted" => ConnectionHint::Certificate,
+            _ => ConnectionHint::Start,
         }
     }
 
     fn hint(self) -> &'static str {
         match self {
-            Remedy::Start => {
+            ConnectionHint::Start => {
                 "`disco bootstrap` starts stopped instances again; if managers are off for good, `disco recover` continues without them"
             }
-            Remedy::Seeds => {
+            ConnectionHint::Seeds => {
                 "start a node; if the name in .disco/seeds does not lead to it from here, write HOST:PORT into .disco/addresses"
             }
-            Remedy::Certificate => {
+            ConnectionHint::Certificate => {
                 "a folder needs a new certificate after `disco ca rotate` or `disco ca revoke`, or after a year without use: run \
                  `disco ca issue DIR` in a folder that still has access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager. \
                  A wrong clock has the same effect: `disco doctor` compares them"
             }
-            Remedy::Managers => {
+            ConnectionHint::Managers => {
                 "if all managers were replaced since this folder was last used, `disco ca issue DIR` writes the new ones into DIR: run it \
                  in a folder that still has access, or on a manager with `--socket DATA_DIR/control.sock`; if neither is possible, remove \
                  .disco/managers, and `disco` trusts the first manager of the cluster that answers"
             }
-            Remedy::OtherSocket => "--socket must name the control.sock of a running discod; most commands need a manager",
+            ConnectionHint::OtherSocket => "--socket must name the control.sock of a running discod; most commands need a manager",
         }
     }
 }
@@ -126,7 +126,7 @@ impl CallError {
     pub fn failure(self, what: impl Into<String>) -> Failure {
         match self {
             CallError::Refused { code: Code::Unauthenticated, why, coded } => {
-                Failure::negative(what).coded(coded).because(why).hint(Remedy::Certificate.hint())
+                Failure::negative(what).coded(coded).because(why).hint(ConnectionHint::Certificate.hint())
             }
             CallError::Refused { why, coded, .. } => Failure::negative(what).coded(coded).because(why),
             CallError::Unanswered { tried, remedy } => {
@@ -145,10 +145,10 @@ impl CallError {
     /// Whether a recovery was refused because there is a leader.
     pub fn has_leader(&self) -> bool {
         let CallError::Refused { why, coded, .. } = self else { return false };
-        coded
-            .reason
-            .as_ref()
-            .map_or_else(|| proto::compat::has_leader(why), |reason| matches!(Reason::read(reason), Some(Reason::HasLeader { .. })))
+        coded.reason.as_ref().map_or_else(
+            || proto::compat::has_leader(why),
+            |reason| matches!(RefusalReason::read(reason), Some(RefusalReason::HasLeader { .. })),
+        )
     }
 
     pub fn is_not_found(&self) -> bool {
@@ -158,22 +158,22 @@ impl CallError {
 
 /// The managers listed in a status reply.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Roster {
+pub struct ManagerList {
     pub ids: Vec<NodeId>,
     /// The addresses, in the order in which to try them. The leader comes first, and lost nodes come last.
     pub addresses: Vec<String>,
 }
 
-impl Roster {
+impl ManagerList {
     /// Lists the managers in `status`. Raft learners count as managers, too, because each member of the Raft group has the cluster's keys.
     /// The result is empty if the node that answered knows no leader, because that node's list may be out of date.
-    pub fn of(status: &v1::Status) -> Roster {
+    pub fn of(status: &v1::Status) -> ManagerList {
         let mut nodes: Vec<&v1::Node> = status.nodes.iter().filter(|node| node.member != 0 && !node.address.is_empty()).collect();
         if status.leader.is_none() {
             nodes.clear();
         }
         nodes.sort_by_key(|node| (node.state == "lost", node.role != "manager", !node.leader));
-        Roster {
+        ManagerList {
             ids: nodes.iter().filter_map(|node| node.id.parse().ok()).collect(),
             addresses: nodes.into_iter().map(|node| node.address.clone()).collect(),
         }
@@ -206,7 +206,7 @@ struct Endpoint {
 enum Key {
     /// The `control.sock` of one node: there are no other addresses.
     Socket,
-    Certificate(Arc<Trust>, Managers),
+    Certificate(Arc<TlsTrust>, KnownManagers),
 }
 
 pub struct Client {
@@ -266,7 +266,7 @@ impl Client {
     /// # Errors
     /// The certificate, its key or the CA is damaged.
     pub fn with_certificate(identity: &Identity, addresses: &[String], spawner: &Spawner) -> Result<Client, Failure> {
-        let managers = Managers::new(identity.managers.clone());
+        let managers = KnownManagers::new(identity.managers.clone());
         let mut client = Client::new(spawner, Key::Certificate(crate::cluster::certificate::trust(identity)?, managers), Vec::new());
         client.know(addresses);
         Ok(client)
@@ -307,15 +307,15 @@ impl Client {
     }
 
     /// The error for a request that no node has answered. `tried`: each address, and why it did not answer.
-    pub fn unanswered(&self, tried: Vec<(String, String)>, remedy: Remedy) -> CallError {
-        let remedy = if self.knows_only_seeds { remedy.max(Remedy::Seeds) } else { remedy };
-        let remedy = if matches!(self.key, Key::Socket) { Remedy::OtherSocket } else { remedy };
+    pub fn unanswered(&self, tried: Vec<(String, String)>, remedy: ConnectionHint) -> CallError {
+        let remedy = if self.knows_only_seeds { remedy.max(ConnectionHint::Seeds) } else { remedy };
+        let remedy = if matches!(self.key, Key::Socket) { ConnectionHint::OtherSocket } else { remedy };
         CallError::Unanswered { tried, remedy }
     }
 
     /// Updates the known managers and their addresses from a manager's status.
     pub fn learn(&mut self, status: &v1::Status) {
-        let managers = Roster::of(status);
+        let managers = ManagerList::of(status);
         if managers.ids.is_empty() {
             return;
         }
@@ -345,7 +345,7 @@ impl Client {
         for address in addresses.iter().take(limits::NODES_MAX) {
             let kept = old.iter().position(|known| known.address == *address).map(|i| old.swap_remove(i));
             let made = || {
-                let tls = trust.client_tls(Expected::Listed(managers.clone()));
+                let tls = trust.client_tls(ExpectedServer::Listed(managers.clone()));
                 let channel = Channel::tcp(self.spawner.clone(), address.clone(), tls, ChannelLimits::default());
                 Endpoint { address: address.clone(), grpc: channel.admin_client() }
             };
@@ -390,7 +390,7 @@ impl Client {
         loop {
             let count = self.endpoints.len();
             let mut tried = Vec::with_capacity(count);
-            let (mut reached, mut remedy) = (false, Remedy::Start);
+            let (mut reached, mut remedy) = (false, ConnectionHint::Start);
             for turn in 0..count {
                 let index = (self.good + turn) % count;
                 let left = self.time_limits.answered.saturating_sub(started.elapsed()).max(PAUSE_FIRST);
@@ -423,14 +423,14 @@ impl Client {
                         // there are several addresses, another one may belong to a manager.
                         let is_worker = matches!(self.key, Key::Socket) && code_of(&status) == "not_a_manager";
                         reached |= unsent.is_none() && !is_worker;
-                        remedy = remedy.max(Remedy::of(&status));
+                        remedy = remedy.max(ConnectionHint::of(&status));
                         let why = unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
                         tried.push((endpoint.address.clone(), if is_not_a_manager(&status) { self.with_way_out(why) } else { why }));
                     }
                     None if attempt_max > ATTEMPT_MAX => {
                         let why =
                             format!("no answer within {} s; it is unknown whether the request was carried out", attempt_max.as_secs());
-                        return Err(CallError::Unanswered { tried: vec![(endpoint.address.clone(), why)], remedy: Remedy::Start });
+                        return Err(CallError::Unanswered { tried: vec![(endpoint.address.clone(), why)], remedy: ConnectionHint::Start });
                     }
                     None => {
                         reached = true;

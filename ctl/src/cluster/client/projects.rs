@@ -4,14 +4,14 @@
 //! only one project, and understand only these message types.
 
 use super::{CallError, Client, ErrorCode};
-use disco_model::{projects::project::Project, refusal::Reason};
+use disco_model::{projects::project::ProjectName, refusal::RefusalReason};
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply, read_request, write_request::Op};
 
 const ONLY_ONE: &str = "the cluster's nodes run an older release, which knows one project only; upgrade them first";
 const TOO_OLD: &str = "the cluster's nodes run an older release, which cannot do this; upgrade them first";
 
 impl Client {
-    pub async fn change(&mut self, project: &Project, change: Change) -> Result<v1::WriteReply, CallError> {
+    pub async fn change(&mut self, project: &ProjectName, change: Change) -> Result<v1::WriteReply, CallError> {
         let op = match change {
             Change::KvSet(set) if project.is_first() => Op::KvSet(set),
             Change::KvDelete(delete) if project.is_first() => Op::KvDelete(delete),
@@ -23,7 +23,7 @@ impl Client {
         self.write(op).await.map_err(|error| if of_project { explained(error) } else { error })
     }
 
-    pub async fn look_up(&mut self, stale: bool, project: &Project, asked: Query) -> Result<read_reply::Result, CallError> {
+    pub async fn look_up(&mut self, stale: bool, project: &ProjectName, asked: Query) -> Result<read_reply::Result, CallError> {
         let answer = self.read(stale, query(project, asked)).await;
         answer.map_err(explained)
     }
@@ -33,7 +33,7 @@ impl Client {
     ///
     /// # Errors
     /// The cluster knows only one project, or no node answers.
-    pub async fn must_know(&mut self, project: &Project) -> Result<(), CallError> {
+    pub async fn must_know(&mut self, project: &ProjectName) -> Result<(), CallError> {
         if !project.is_first() && self.status(false).await?.projects.is_empty() {
             return Err(CallError::Refused {
                 code: tonic::Code::FailedPrecondition,
@@ -45,7 +45,7 @@ impl Client {
     }
 }
 
-pub fn query(project: &Project, asked: Query) -> read_request::Query {
+pub fn query(project: &ProjectName, asked: Query) -> read_request::Query {
     match asked {
         Query::KvGet(get) if project.is_first() => read_request::Query::KvGet(get),
         Query::KvList(list) if project.is_first() => read_request::Query::KvList(list),
@@ -56,7 +56,7 @@ pub fn query(project: &Project, asked: Query) -> read_request::Query {
 /// An older node does not know the protobuf field that holds the request, so it reports the request as missing. This function replaces the
 /// node's message with the real reason.
 fn explained(error: CallError) -> CallError {
-    let is_missing = |reason| matches!(Reason::read(reason), Some(Reason::BadField { value, .. }) if value == "missing");
+    let is_missing = |reason| matches!(RefusalReason::read(reason), Some(RefusalReason::BadField { value, .. }) if value == "missing");
     match &error {
         CallError::Refused { code, why, coded }
             if coded.reason.as_ref().map_or_else(|| proto::compat::is_unknown_request(why), is_missing) =>

@@ -3,7 +3,7 @@
 //! Each method returns an error if the request is refused, or if no node answers in time.
 
 use super::{ATTEMPT_MAX, CallError, Client, ErrorCode, TimeLimits, mismatched, worth_another_try};
-use disco_model::{base::limits::BACKUP_PIECE_BYTES, cluster::admin::Scope};
+use disco_model::{base::limits::BACKUP_PIECE_BYTES, cluster::admin::AdminScope};
 use futures_lite::{StreamExt as _, stream};
 use proto::{
     Message as _, TransportError,
@@ -242,13 +242,13 @@ impl Client {
     }
 
     /// Gets a certificate for the key in the certificate signing request `csr`. `name`: the name of a new administrator.
-    pub async fn issue_admin(&mut self, csr: Vec<u8>, name: &str, scope: &Scope) -> Result<v1::IssueAdminReply, CallError> {
+    pub async fn issue_admin(&mut self, csr: Vec<u8>, name: &str, scope: &AdminScope) -> Result<v1::IssueAdminReply, CallError> {
         self.sequence += 1;
         let (deploy, allow) = match scope {
-            Scope::Deploy(project, rights) => (Some(project.name().to_owned()), rights.to_string()),
-            Scope::Admin | Scope::Read => Default::default(),
+            AdminScope::Deploy(project, rights) => (Some(project.name().to_owned()), rights.to_string()),
+            AdminScope::Admin | AdminScope::Read => Default::default(),
         };
-        let (name, read) = (name.to_owned(), *scope == Scope::Read);
+        let (name, read) = (name.to_owned(), *scope == AdminScope::Read);
         let request = v1::IssueAdminRequest { csr, name, client: self.client, sequence: self.sequence, deploy, allow, read };
         self.call(|mut grpc| {
             let request = request.clone();

@@ -3,7 +3,7 @@
 //! A server there need not be in the folder's list, but must prove that it has the key of the folder's CA (decision 0027).
 
 use super::{Client, Endpoint, Key};
-use disco_pki::Expected;
+use disco_pki::ExpectedServer;
 use proto::{Channel, ChannelLimits};
 
 impl Client {
@@ -16,7 +16,7 @@ impl Client {
         }
         self.endpoints.retain(|known| !addresses.contains(&known.address));
         let endpoint = |address: String| {
-            let tls = trust.client_tls(Expected::Manager(None));
+            let tls = trust.client_tls(ExpectedServer::Manager(None));
             Endpoint { grpc: Channel::tcp(self.spawner.clone(), address.clone(), tls, ChannelLimits::default()).admin_client(), address }
         };
         self.endpoints.splice(..0, addresses.into_iter().map(endpoint));

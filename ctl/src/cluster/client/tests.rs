@@ -175,7 +175,7 @@ pub fn with_node<T>(answers: Vec<Result<u64, Status>>, play: impl AsyncFnOnce(&m
 
 /// Starts `node` with the TLS identity `server`, and sends it a write from a client with the identity `folder`. Returns the result of the
 /// write.
-fn write_to(server: &Arc<Trust>, node: &FalseNode, folder: &Identity) -> Result<u64, String> {
+fn write_to(server: &Arc<TlsTrust>, node: &FalseNode, folder: &Identity) -> Result<u64, String> {
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
     node.answers.lock().unwrap().push_back(Ok(7));
@@ -227,7 +227,7 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
         (Is::Older, &[], None),
         (Is::Older, &[2], unknown),
     ] {
-        let (own, server) = (new_key(), Trust::new());
+        let (own, server) = (new_key(), TlsTrust::new());
         let certificate = authority.sign_node(NodeId(1), &public_key(&own).unwrap(), now_ms()).unwrap();
         server.install(&certificate, &own, authority.certificate()).unwrap();
         server.set_keyring((who == Is::Manager).then_some(&keyring)).unwrap();
@@ -265,10 +265,10 @@ fn managers_are_learned_from_a_node_with_a_leader() {
     };
     let nodes = vec![node("a", 1, "lost", false), node("b", 3, "ready", false), node("c", 2, "ready", true), node("d", 0, "ready", false)];
     let status = v1::Status { leader: Some("c".repeat(16)), nodes, ..Default::default() };
-    let roster = Roster::of(&status);
+    let roster = ManagerList::of(&status);
     assert_eq!(roster.addresses, ["c:5080", "b:5080", "a:5080"], "a learner must count as a manager, a worker must not");
     assert_eq!(roster.ids.len(), 3);
-    assert_eq!(Roster::of(&v1::Status { leader: None, ..status }), Roster::default());
+    assert_eq!(ManagerList::of(&v1::Status { leader: None, ..status }), ManagerList::default());
 }
 
 #[test]
@@ -325,23 +325,23 @@ fn a_refused_request_is_not_repeated() {
 
 #[test]
 fn the_hint_depends_on_why_no_node_answered() {
-    use proto::{Cause, Rejected, wire::refusal::refuse};
+    use proto::{ConnectionFailure, RejectedSide, wire::refusal::refuse};
     let failed = |rejected| {
-        let mut cause = Cause::from("in any words".to_owned());
+        let mut cause = ConnectionFailure::from("in any words".to_owned());
         cause.rejected = rejected;
         TransportError { is_unsent: true, cause }.into_status(format_args!("cannot reach b:1"))
     };
-    let theirs = |error: PkiError| failed(Some(Rejected::Theirs(Some(Arc::new(error)))));
+    let theirs = |error: PkiError| failed(Some(RejectedSide::Theirs(Some(Arc::new(error)))));
     for (status, remedy) in [
-        (failed(None), Remedy::Start),
-        (failed(Some(Rejected::Theirs(None))), Remedy::Certificate),
-        (failed(Some(Rejected::Ours)), Remedy::Certificate),
-        (refuse("unlisted", "in any words"), Remedy::Certificate),
-        (theirs(PkiError::NotAManager(NodeId(1))), Remedy::Start),
-        (theirs(PkiError::UnknownManager(NodeId(1))), Remedy::Managers),
-        (refuse("unavailable", "no leader accepted the request in time: it refuses our certificate"), Remedy::Start),
+        (failed(None), ConnectionHint::Start),
+        (failed(Some(RejectedSide::Theirs(None))), ConnectionHint::Certificate),
+        (failed(Some(RejectedSide::Ours)), ConnectionHint::Certificate),
+        (refuse("unlisted", "in any words"), ConnectionHint::Certificate),
+        (theirs(PkiError::NotAManager(NodeId(1))), ConnectionHint::Start),
+        (theirs(PkiError::UnknownManager(NodeId(1))), ConnectionHint::Managers),
+        (refuse("unavailable", "no leader accepted the request in time: it refuses our certificate"), ConnectionHint::Start),
     ] {
-        assert_eq!(Remedy::of(&status), remedy, "{status:?}");
+        assert_eq!(ConnectionHint::of(&status), remedy, "{status:?}");
     }
 }
 

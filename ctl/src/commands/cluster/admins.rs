@@ -1,7 +1,7 @@
 //! `disco ca ls | issue | revoke`: the cluster's administrators, each with a key and a certificate of their own.
 
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     cluster::{
         client::{Client, mismatched},
         identity,
@@ -73,7 +73,7 @@ fn may(admin: &v1::Admin) -> String {
 pub async fn issue(mut session: ClusterSession, folder: String, name: Option<String>) -> Result<Exit, Failure> {
     let cluster = session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
     std::fs::create_dir_all(&folder).map_err(|e| Failure::error(format!("cannot make the folder {folder}")).caused_by(&e))?;
-    let other = Context::new(&Global { dir: Some(PathBuf::from(folder)), ..Global::default() })?;
+    let other = Context::new(&GlobalFlags { dir: Some(PathBuf::from(folder)), ..GlobalFlags::default() })?;
     other.make_disco()?;
     let of_folder = || other.folder.file_name().map(|name| name.to_string_lossy().into_owned());
     let name = name.or_else(of_folder).unwrap_or_else(identity::own_name);

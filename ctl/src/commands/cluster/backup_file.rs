@@ -16,7 +16,7 @@ use crate::{
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{
     base::limits::BACKUP_BYTES_MAX,
-    projects::{project::Project, secret::BACKUP_KEY},
+    projects::{project::ProjectName, secret::BACKUP_KEY},
 };
 use disco_os::syscall::{Resource, set_soft_limit};
 use disco_pki::age::{self, Key};
@@ -47,7 +47,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     }
     let key = smol::unblock(move || Key::new(&passphrase, age::WORK)).await;
     let set = Change::SecretSet(v1::SecretSet { name: BACKUP_KEY.into(), value: key.to_bytes() });
-    let index = session.client.change(&Project::FIRST, set).await.map_err(|e| e.failure(what.as_str()))?.index;
+    let index = session.client.change(&ProjectName::FIRST, set).await.map_err(|e| e.failure(what.as_str()))?.index;
     let what = format!("{what}; the nightly backups have the new passphrase already");
     let mut pieces = session.client.backup(index).await.map_err(|e| e.failure(what.as_str()))?;
     let failed = |why: &str| Failure::negative(what.as_str()).because(why);

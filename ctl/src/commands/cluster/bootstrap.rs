@@ -1,11 +1,11 @@
 //! `disco bootstrap`: creates the cluster that client.js describes, or continues an interrupted bootstrap.
 
-use crate::args::Global;
+use crate::args::GlobalFlags;
 use crate::folder::context::Context;
 use crate::folder::modules::Modules;
 use crate::project::Project;
 use crate::project::load;
-use crate::project::take_over::Consent;
+use crate::project::take_over::ConsentFlags;
 use crate::provider::site_of;
 use crate::render::{json, status as screen};
 use crate::script::hooks::Script;
@@ -16,7 +16,7 @@ use crate::terminal::out::{Out, now_ms};
 use crate::terminal::text::Paint;
 use proto::Spawner;
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, consent: Consent) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, consent: ConsentFlags) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     // Before creating anything, even the lock file, check that client.js exists.
     Script::must_be_there(&context)?;

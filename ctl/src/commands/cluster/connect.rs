@@ -2,7 +2,7 @@
 //! another folder access to the cluster.
 
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     cluster::{
         access::Access,
         identity::{CANNOT_ISSUE, issued},
@@ -16,7 +16,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::cluster::admin::Scope;
+use disco_model::cluster::admin::AdminScope;
 use disco_pki::{PkiError, Subject};
 use proto::Spawner;
 use std::{io::Read as _, path::Path};
@@ -25,7 +25,7 @@ use std::{io::Read as _, path::Path};
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
 /// `file`: the file that contains the line; `-`: standard input.
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, file: &str) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let access = Access::read(&read(file)?)?;
     access.write(&context)?;
@@ -46,11 +46,11 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str) -> Re
 }
 
 /// Prints a line with a new key and its certificate. `name`: the name that `disco ca ls` shows.
-pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: Scope) -> Result<Exit, Failure> {
+pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: AdminScope) -> Result<Exit, Failure> {
     let name = name.unwrap_or_else(|| match &scope {
-        Scope::Admin => String::new(),
-        Scope::Deploy(project, _) => format!("deploy {project}"),
-        Scope::Read => "read".to_owned(),
+        AdminScope::Admin => String::new(),
+        AdminScope::Deploy(project, _) => format!("deploy {project}"),
+        AdminScope::Read => "read".to_owned(),
     });
     let broken = |e: &PkiError| Failure::error(CANNOT_ISSUE).caused_by(e);
     let key = disco_pki::new_key();
@@ -59,15 +59,15 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: Sco
     // A node with an older release ignores the limits that it does not know. So check what the node signed.
     let signed = disco_pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
     let rights = match (&scope, &signed.subject) {
-        (Scope::Admin, Subject::Admin(_)) => "administers the cluster".to_owned(),
-        (Scope::Read, Subject::Read(_)) => "may read the cluster's status, events and metrics".to_owned(),
-        (Scope::Deploy(project, asked), Subject::Deploy(_, of, Some(rights))) if (project, asked) == (of, rights) => {
+        (AdminScope::Admin, Subject::Admin(_)) => "administers the cluster".to_owned(),
+        (AdminScope::Read, Subject::Read(_)) => "may read the cluster's status, events and metrics".to_owned(),
+        (AdminScope::Deploy(project, asked), Subject::Deploy(_, of, Some(rights))) if (project, asked) == (of, rights) => {
             match rights.words()[..] {
                 [] => format!("may apply project {project}, with ordinary containers only"),
                 _ => format!("may apply project {project}, with the permissions {}", rights.words().join(", ")),
             }
         }
-        (Scope::Deploy(project, _), Subject::Deploy(_, of, None)) if project == of => {
+        (AdminScope::Deploy(project, _), Subject::Deploy(_, of, None)) if project == of => {
             session.out.say("warning: the cluster cannot limit this certificate before its upgrade is finished: `disco upgrade`");
             format!("may apply project {project}, which lets them run any program on your nodes")
         }

@@ -1,6 +1,6 @@
 //! `disco destroy`: ends the cluster, even if no node answers any more.
 
-use crate::args::Global;
+use crate::args::GlobalFlags;
 use crate::cluster::client::TimeLimits;
 use crate::folder::context::Context;
 use crate::project::Project;
@@ -16,7 +16,7 @@ use crate::terminal::text::plain;
 use proto::{Spawner, v1};
 use std::time::Duration;
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, yes: bool) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, yes: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     if !context.disco().exists() || context.node.is_some() {
         out.say(format!("there is no cluster in {}: nothing to destroy", context.folder.display()));

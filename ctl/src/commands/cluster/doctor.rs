@@ -4,12 +4,12 @@
 
 use super::upgrade::node::look;
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     cluster::client::Client,
     folder::context::Context,
     project::{
-        fitness::{Facts, ahead_ms},
-        intent::{Finding, Intent},
+        fitness::{MachineFacts, ahead_ms},
+        intent::{Finding, PlannedSteps},
     },
     provider::site_of,
     render::old_processes,
@@ -50,7 +50,7 @@ struct Node {
     kernel: Option<String>,
 }
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let mut diagnosis = Diagnosis::default();
     // A folder gets its certificate from the first node. Until then, the bootstrap has not got far enough.
@@ -91,7 +91,7 @@ impl Diagnosis {
             Err(failure) => return self.findings.push(Finding::stop("client_js", failure)),
         };
         // A running cluster buys nothing more, so only the credentials matter.
-        let found = site.examine(context, &options, &if has_cluster { Intent::default() } else { intent.clone() }).await;
+        let found = site.examine(context, &options, &if has_cluster { PlannedSteps::default() } else { intent.clone() }).await;
         if has_cluster && found.findings.is_empty() {
             let changed = |line| Failure::negative(line).hint("`disco apply` corrects what it can");
             let drift = site.drift(context).map_or_else(|failure| vec![failure], |lines| lines.into_iter().map(changed).collect());
@@ -215,7 +215,7 @@ fn machines(status: &v1::Status, usage: &v1::UsageReply, asked_ms: &RangeInclusi
         let host = used.host.clone().unwrap_or_default();
         // The cluster itself compares the other clocks with the leader's.
         let is_leader = status.leader.as_ref() == Some(&node.id) && host.wall_ms > 0;
-        let facts = Facts {
+        let facts = MachineFacts {
             kernel: host.kernel,
             controllers: host.controllers,
             disk_free: (used.disk > 0).then_some(used.disk_free),

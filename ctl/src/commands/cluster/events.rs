@@ -9,7 +9,7 @@ use crate::{
         out::now_ms,
     },
 };
-use disco_model::{base::limits, event, projects::project::Project};
+use disco_model::{base::limits, event, projects::project::ProjectName};
 use proto::v1::{self, read_reply, read_request};
 
 const CANNOT: &str = "cannot show the events";
@@ -41,7 +41,7 @@ pub async fn run(mut session: ClusterSession, all: bool, follow: bool, stale: bo
 
 /// Prints the events that are newer than `last` and concern `project` or the whole cluster. If `project` is `None`, prints the events of
 /// all projects. Returns how many events the answer had.
-fn print(session: &ClusterSession, project: Option<&Project>, answer: read_reply::Result, last: &mut u64) -> Result<usize, Failure> {
+fn print(session: &ClusterSession, project: Option<&ProjectName>, answer: read_reply::Result, last: &mut u64) -> Result<usize, Failure> {
     let read_reply::Result::Events(v1::Events { events }) = answer else { return Err(mismatched().failure(CANNOT)) };
     let is_meant = |event: &v1::Event| match (project, event::project_of(&event.name, &event.subject)) {
         (Some(project), Some(of)) => *project == of || project.is_first() && event::is_also_for_first(&event.name),

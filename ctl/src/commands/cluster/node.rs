@@ -2,7 +2,7 @@
 
 use super::node_df;
 use crate::{
-    args::{Global, table::NodeCommand},
+    args::{GlobalFlags, table::NodeCommand},
     cluster::rollout,
     commands::{session::ClusterSession, volumes::volume::give_up},
     render::{json, status as screen, volumes},
@@ -14,7 +14,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::{cluster::node::Role, refusal::Reason};
+use disco_model::{cluster::node::Role, refusal::RefusalReason};
 use disco_provider::unit::DATA_DIR;
 use proto::{
     Spawner,
@@ -74,7 +74,7 @@ async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Resu
 }
 
 /// `disco node-id`.
-pub async fn id(global: &Global, out: Out, spawner: &Spawner, wanted: Option<&str>) -> Result<Exit, Failure> {
+pub async fn id(global: &GlobalFlags, out: Out, spawner: &Spawner, wanted: Option<&str>) -> Result<Exit, Failure> {
     let (what, mut global) = ("cannot ask for the node's id", global.clone());
     if wanted.is_none() && global.socket.is_none() {
         if !Path::new(DATA_DIR).exists() {
@@ -200,7 +200,7 @@ fn find<'a>(nodes: &'a [v1::Node], wanted: &str) -> Result<&'a v1::Node, Failure
     match (named.as_slice(), begun.as_slice()) {
         ([node], _) | ([], [node]) => Ok(node),
         ([], []) => Err(Failure::negative(format!("there is no node `{wanted}`"))
-            .not_found(Some(Reason::NoNode { node: wanted.into() }))
+            .not_found(Some(RefusalReason::NoNode { node: wanted.into() }))
             .hint("`disco node ls` lists them")),
         (many @ [_, ..], _) | ([], many) => {
             let ids: Vec<_> = many.iter().map(|n| n.id.as_str()).collect();

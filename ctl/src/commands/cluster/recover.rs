@@ -12,7 +12,7 @@ use crate::{
     commands::session::ClusterSession,
     folder::{
         context::JOURNAL,
-        journal::{Journal, What},
+        journal::{Journal, JournalEntryKind},
     },
     provider::machines_of,
     render::volumes::copies_on,
@@ -22,8 +22,8 @@ use crate::{
     },
 };
 use disco_model::{
-    cluster::recovery::{Survivor, find_survivor},
-    machines::instance::{InstanceSeen, InstanceState},
+    cluster::recovery::{SurvivingManager, find_survivor},
+    machines::instance::{InstanceObservation, InstanceState},
 };
 use proto::{Spawner, v1};
 use std::{
@@ -51,7 +51,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
             Err(error) => silent.push(format!("{}: {}", asked[place], error.failure(WHAT).in_one_line())),
         }
     }
-    let survivors: Vec<Survivor<String>> = found.iter().map(|(_, reply)| survivor_of(reply)).collect();
+    let survivors: Vec<SurvivingManager<String>> = found.iter().map(|(_, reply)| survivor_of(reply)).collect();
     let Some((chosen, lost)) = find_survivor(&survivors) else {
         let failure = silent.into_iter().fold(Failure::negative(WHAT), Failure::because);
         return Err(failure.hint("run `disco --socket DATA_DIR/control.sock recover` on the machine of a manager that still runs"));
@@ -83,11 +83,14 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
         Ok(done) => done,
         Err(error) => {
             let failure = error.failure(WHAT);
-            note.end(What::Failed { step: STEP.into(), why: failure.in_one_line() })?;
+            note.end(JournalEntryKind::Failed { step: STEP.into(), why: failure.in_one_line() })?;
             return Err(failure);
         }
     };
-    note.end(What::Done { step: STEP.into(), result: format!("{} continues from index {}", survivor.name, survivor.last_index) })?;
+    note.end(JournalEntryKind::Done {
+        step: STEP.into(),
+        result: format!("{} continues from index {}", survivor.name, survivor.last_index),
+    })?;
     if session.out.json {
         session.out.document(&serde_json::json!({ "node": survivor.node, "last_index": survivor.last_index, "index": done.index }))?;
     } else {
@@ -96,9 +99,9 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
     Ok(Exit::Done)
 }
 
-fn survivor_of(reply: &v1::RecoverReply) -> Survivor<String> {
+fn survivor_of(reply: &v1::RecoverReply) -> SurvivingManager<String> {
     let missing = reply.missing.iter().map(|n| n.id.clone()).collect();
-    Survivor { node: reply.node.clone(), last_term: reply.last_term, last_index: reply.last_index, missing }
+    SurvivingManager { node: reply.node.clone(), last_term: reply.last_term, last_index: reply.last_index, missing }
 }
 
 /// The folder's journal. Before the recovery begins, the command records there which managers it is going to remove. The journal is `None`
@@ -113,12 +116,15 @@ impl Note {
         }
         let journal = Journal::open(&path).map_err(|e| Failure::error(WHAT).caused_by(&e))?;
         let mut note = Note(Some(journal));
-        note.end(What::Begin { step: STEP.into() })?;
-        note.end(What::Done { step: format!("{STEP}: consent"), result: format!("{survivor} continues without {}", lost.join(", ")) })?;
+        note.end(JournalEntryKind::Begin { step: STEP.into() })?;
+        note.end(JournalEntryKind::Done {
+            step: format!("{STEP}: consent"),
+            result: format!("{survivor} continues without {}", lost.join(", ")),
+        })?;
         Ok(note)
     }
 
-    fn end(&mut self, what: What) -> Result<(), Failure> {
+    fn end(&mut self, what: JournalEntryKind) -> Result<(), Failure> {
         let Some(journal) = &mut self.0 else { return Ok(()) };
         journal.write(now_ms(), what).map_err(|e| Failure::error(WHAT).caused_by(&e))
     }
@@ -158,7 +164,7 @@ async fn confirmed_by_provider(
 
 /// Whether the survivor's instance `own_instance` runs, and the instances of all `lost` nodes are gone. A node without an instance does not
 /// count as gone, because the provider knows nothing about its machine.
-fn are_gone(seen: &[InstanceSeen], own_instance: &str, lost: &[v1::Node]) -> bool {
+fn are_gone(seen: &[InstanceObservation], own_instance: &str, lost: &[v1::Node]) -> bool {
     let state = |id: &str| seen.iter().find(|instance| instance.id == id).map(|instance| instance.state);
     let gone = |node: &v1::Node| node.instance.as_deref().is_some_and(|id| state(id).is_none_or(|s| s == InstanceState::Terminated));
     state(own_instance) == Some(InstanceState::Running) && lost.iter().all(gone)
@@ -207,7 +213,7 @@ mod tests {
             (&[("i-1", Stopped)], false),
         ];
         for (listed, expected) in cases {
-            let seen = |(id, state): &(&str, InstanceState)| InstanceSeen {
+            let seen = |(id, state): &(&str, InstanceState)| InstanceObservation {
                 id: (*id).to_owned(),
                 operation: None,
                 address: String::new(),
@@ -216,7 +222,7 @@ mod tests {
                 memory: None,
                 zone: None,
             };
-            let seen: Vec<InstanceSeen> = listed.iter().map(seen).collect();
+            let seen: Vec<InstanceObservation> = listed.iter().map(seen).collect();
             assert_eq!(are_gone(&seen, "i-1", &both), expected, "{listed:?}");
             assert!(!are_gone(&seen, "i-1", &[lost(None)]), "the provider knows nothing about a node without an instance");
         }

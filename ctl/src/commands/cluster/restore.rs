@@ -4,7 +4,7 @@
 
 use super::{backup_file, bootstrap};
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     cluster::{
         client::{Client, random},
         rollout,
@@ -14,13 +14,13 @@ use crate::{
         context::Context,
         modules::{self, Modules},
     },
-    project::{Project, disks, load, ports, restore::Restored, take_over::Consent},
+    project::{Project, disks, load, ports, restore::RestoreSource, take_over::ConsentFlags},
     provider::site_of,
     render::volumes::{copies, disk_problem, doubt, newest, numbered, show_progress},
     script::hooks::Script,
     terminal::{
         message::{Exit, Failure},
-        meter::Meter,
+        meter::ProgressBar,
         out::{Out, now_ms},
         progress::Progress,
         prompt::ask,
@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 
 const CANNOT: &str = "cannot finish the restore; `disco restore FILE` continues it";
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: bool) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, file: &str, yes: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     Script::must_be_there(&context)?;
     let backup = backup_file::read(out, file).await?;
@@ -46,7 +46,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: 
         project.leave_no_trace();
         return Err(failure);
     }
-    (project.consent, project.backup) = (Consent { yes, take_over: None }, Some(backup));
+    (project.consent, project.backup) = (ConsentFlags { yes, take_over: None }, Some(backup));
     let mut project = bootstrap::run_scripts(project, false).await?;
     // Make sure that the backup is sent: `scale()` sends it, but client.js may not have called `scale()`.
     project.send_backup(1).await?;
@@ -89,7 +89,7 @@ async fn confirm(project: &Project, backup: &ClusterBackup, yes: bool) -> Result
 }
 
 /// Sends the images and files from the bucket, and what it lacks from this folder. `lacks` names the rest.
-async fn send_images(project: &mut Project, backup: &Restored) -> Result<(), Failure> {
+async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<(), Failure> {
     let images = backup.state.images_to_back_up();
     let mut wanted: Vec<_> = images.iter().filter_map(|image| Some((image.name.as_str(), image.digest?))).collect();
     send_stored(project, backup, &mut wanted).await?;
@@ -104,7 +104,7 @@ async fn send_images(project: &mut Project, backup: &Restored) -> Result<(), Fai
 }
 
 /// Removes from `wanted` what the bucket cannot give.
-async fn send_stored(project: &mut Project, backup: &Restored, wanted: &mut Vec<(&str, Digest)>) -> Result<(), Failure> {
+async fn send_stored(project: &mut Project, backup: &RestoreSource, wanted: &mut Vec<(&str, Digest)>) -> Result<(), Failure> {
     let Some(stored) = &backup.images else { return Ok(()) };
     let (out, client) = (project.out, project.cluster_client()?);
     let there = client.status(false).await.map_err(|e| e.failure(CANNOT))?.images;
@@ -162,7 +162,7 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
         doubt(volume).into_iter().for_each(|warning| progress.line(warning));
     }
     let mut watch = StatusWatch::default();
-    let meter = Meter::default();
+    let meter = ProgressBar::default();
     loop {
         let status = watch.next(client).await.map_err(|e| e.failure(CANNOT))?;
         if arriving(status).next().is_none() {
@@ -207,14 +207,14 @@ fn places<'a>(old: &State, status: &'a v1::Status) -> Vec<(&'a v1::Volume, &'a v
 }
 
 /// Data that the restored cluster does not have.
-struct Lack {
+struct MissingData {
     /// A message that names the missing data and says what the user can do.
     text: String,
     /// The services that wait for this data.
     services: Vec<String>,
 }
 
-fn lacks(old: &State, status: &v1::Status) -> Vec<Lack> {
+fn lacks(old: &State, status: &v1::Status) -> Vec<MissingData> {
     let volumes = unfilled(status).map(|volume| {
         let name = &volume.name;
         let text = match newest(volume) {
@@ -231,10 +231,10 @@ fn lacks(old: &State, status: &v1::Status) -> Vec<Lack> {
                 "volume {name} has no copy: `disco volume restore {name} --from FOLDER`, or `disco volume rm {name}` to begin empty"
             ),
         };
-        Lack { text, services: volume.used_by.clone() }
+        MissingData { text, services: volume.used_by.clone() }
     });
     let is_there = |name: &str, digest: String| status.images.iter().any(|image| image.name == name && image.digest == digest);
-    let images = old.pushed_images().filter(|(name, image)| !is_there(name, image.digest.to_string())).map(|(name, _)| Lack {
+    let images = old.pushed_images().filter(|(name, image)| !is_there(name, image.digest.to_string())).map(|(name, _)| MissingData {
         text: format!("only the old managers had {name}: send it with `disco image push` or `disco apply`"),
         services: old.users_of_image(name),
     });

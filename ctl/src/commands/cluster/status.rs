@@ -6,7 +6,7 @@ use crate::{
         watcher::Watcher,
     },
     commands::session::ClusterSession,
-    render::{json, public::Public, status as screen},
+    render::{json, public::PublicSection, status as screen},
     terminal::{
         live::frame,
         message::{Exit, Failure},
@@ -54,18 +54,18 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, watch: bool, st
 
 /// The addresses of the public services. If the nodes do not report the addresses, the result is empty, and the command still shows the
 /// rest of the status.
-pub async fn public(session: &mut ClusterSession, status: &v1::Status) -> Public {
-    if !Public::is_needed(status) {
-        return Public::default();
+pub async fn public(session: &mut ClusterSession, status: &v1::Status) -> PublicSection {
+    if !PublicSection::is_needed(status) {
+        return PublicSection::default();
     }
-    session.client.usage().await.map(|usage| Public::new(status, &usage)).unwrap_or_default()
+    session.client.usage().await.map(|usage| PublicSection::new(status, &usage)).unwrap_or_default()
 }
 
-fn to_text(status: &v1::Status, public: &Public, paint: Paint) -> String {
+fn to_text(status: &v1::Status, public: &PublicSection, paint: Paint) -> String {
     screen::screen(status, now_ms(), paint) + &public.screen(None, paint)
 }
 
-fn to_json(status: &v1::Status, public: &Public) -> Value {
+fn to_json(status: &v1::Status, public: &PublicSection) -> Value {
     let mut document = json::status(status);
     document["public"] = public.to_json();
     document
@@ -91,7 +91,7 @@ async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> 
         }
         std::future::pending().await
     };
-    let mut shown = Shown { out: session.out, terminal, last: None, public: Public::default(), visitors: &visitors };
+    let mut shown = StatusScreen { out: session.out, terminal, last: None, public: PublicSection::default(), visitors: &visitors };
     let showing = async {
         loop {
             match shown.until(watcher.next(&mut session.client, session.out)).await? {
@@ -99,7 +99,7 @@ async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> 
                 Ok(read_reply::Result::Status(status)) => {
                     session.remember(&status).await;
                     shown.public = public(&mut session, &status).await;
-                    visitors.are_expected.store(Public::is_needed(&status), Relaxed);
+                    visitors.are_expected.store(PublicSection::is_needed(&status), Relaxed);
                     shown.last = Some(status);
                     shown.draw()?;
                 }
@@ -143,15 +143,15 @@ impl Visitors {
 }
 
 /// The last status, and how to print it.
-struct Shown<'a> {
+struct StatusScreen<'a> {
     out: Out,
     terminal: bool,
     last: Option<v1::Status>,
-    public: Public,
+    public: PublicSection,
     visitors: &'a Visitors,
 }
 
-impl Shown<'_> {
+impl StatusScreen<'_> {
     /// Waits for `news`, and redraws the terminal meanwhile. The request in `news` keeps running across redraws. If each redraw restarted
     /// the request, an attempt to reach an unresponsive address would never time out, and the client would never try the next address.
     async fn until<T>(&self, news: impl Future<Output = T>) -> Result<T, Failure> {
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn a_request_that_takes_longer_than_a_redraw_is_not_repeated() {
         let (out, visitors) = (Out { json: false, paint: Paint::off() }, Visitors::default());
-        let shown = Shown { out, terminal: true, last: None, public: Public::default(), visitors: &visitors };
+        let shown = StatusScreen { out, terminal: true, last: None, public: PublicSection::default(), visitors: &visitors };
         let mut looks = 0;
         // This future is ready at its second poll. If `until` dropped this future after the first poll, there would be no answer.
         let slow = std::future::poll_fn(|_| {

@@ -3,7 +3,7 @@
 use crate::{
     commands::session::ClusterSession,
     terminal::{
-        live::{Expendable::First, frame},
+        live::{ShrinkableBlock::First, frame},
         message::{Exit, Failure},
         table::Table,
         text::{Paint, size},
@@ -11,7 +11,7 @@ use crate::{
 };
 use proto::{
     v1,
-    wire::usage::{Times, to_json},
+    wire::usage::{UsageSample, to_json},
 };
 use std::{io::IsTerminal as _, time::Duration};
 
@@ -23,11 +23,11 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let cannot = "cannot measure what nodes and tasks use";
     let live = std::io::stdout().is_terminal() && !session.out.json;
     let first = session.client.usage().await.map_err(|error| error.failure(cannot))?;
-    let mut before = Times::of(&first);
+    let mut before = UsageSample::of(&first);
     loop {
         async_io::Timer::after(EVERY).await;
         let reply = session.client.usage().await.map_err(|error| error.failure(cannot))?;
-        let now = Times::of(&reply);
+        let now = UsageSample::of(&reply);
         if session.out.json {
             session.out.document(&to_json(&reply, &now, &before))?;
         } else {
@@ -43,7 +43,7 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
 }
 
 /// The tables of nodes, of tasks, and of public services.
-fn screen(reply: &v1::UsageReply, now: &Times, before: &Times, paint: Paint) -> [String; 3] {
+fn screen(reply: &v1::UsageReply, now: &UsageSample, before: &UsageSample, paint: Paint) -> [String; 3] {
     let percent = |name: &str| now.percent(before, name).map_or_else(|| "-".into(), |percent| format!("{percent}%"));
     let mut nodes = Table::new(&["NODE", "CPU", "OF", "MEMORY", "OF"]);
     let mut tasks = Vec::new();
@@ -92,9 +92,9 @@ mod tests {
             let silent = v1::NodeUsage { node: "2".into(), name: "n2".into(), ..Default::default() };
             v1::UsageReply { nodes: vec![v1::NodeUsage { tasks: tasks.iter().map(task).collect(), ..node }, silent] }
         };
-        let before = Times::of(&reply(&[("web.1", 0), ("db.2", 1_000_000)]));
+        let before = UsageSample::of(&reply(&[("web.1", 0), ("db.2", 1_000_000)]));
         let second = reply(&[("web.1", 100_000), ("db.2", 2_500_000), ("new.3", 7)]);
-        let mut now = Times::of(&second);
+        let mut now = UsageSample::of(&second);
         now.at = before.at + Duration::from_secs(1);
         let text = screen(&second, &now, &before, Paint::off()).concat();
         let lines: Vec<&str> = text.lines().collect();

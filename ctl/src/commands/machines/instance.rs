@@ -1,7 +1,7 @@
 //! `disco instance ls | start | stop | terminate`: the cluster's instances.
 
 use crate::{
-    args::{Global, table::InstanceCommand},
+    args::{GlobalFlags, table::InstanceCommand},
     commands::session::ClusterSession,
     folder::context::Context,
     provider::machines_of,
@@ -13,7 +13,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::machines::instance::{InstanceDesired, InstanceSeen};
+use disco_model::machines::instance::{InstanceDesired, InstanceObservation};
 use proto::{
     Spawner,
     v1::{self, write_request},
@@ -21,7 +21,7 @@ use proto::{
 
 const CANNOT_LIST: &str = "cannot list the instances";
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, command: InstanceCommand) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, command: InstanceCommand) -> Result<Exit, Failure> {
     match command {
         InstanceCommand::Ls { stale } => list(global, out, spawner, stale).await,
         InstanceCommand::Replace { ids, yes } => super::instance_replace::run(ClusterSession::open(global, out, spawner)?, ids, yes).await,
@@ -29,7 +29,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, command: Instance
     }
 }
 
-async fn list(global: &Global, out: Out, spawner: &Spawner, stale: bool) -> Result<Exit, Failure> {
+async fn list(global: &GlobalFlags, out: Out, spawner: &Spawner, stale: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let (instances, nodes) = match ClusterSession::open(global, out, spawner) {
         Ok(mut session) => match session.client.status(stale).await {
@@ -59,7 +59,7 @@ fn from_provider(context: &Context, out: Out, failure: Failure) -> Result<Vec<v1
     let provider = machines_of(context, id, &cluster)?;
     let seen = provider.describe().map_err(|e| Failure::error(CANNOT_LIST).caused_by(&e))?;
     out.say("the cluster does not answer: this is what the provider reports");
-    let instance = |seen: InstanceSeen| v1::Instance {
+    let instance = |seen: InstanceObservation| v1::Instance {
         address: if seen.public_address.is_empty() { seen.address.clone() } else { seen.public_address.clone() },
         private_address: seen.address,
         id: seen.id,

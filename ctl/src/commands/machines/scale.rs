@@ -1,7 +1,7 @@
 //! `disco scale N`: changes the number of nodes.
 
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     cluster::node_count::{set, until_ready},
     commands::session::{ClusterSession, at},
     folder::context::Context,
@@ -17,7 +17,7 @@ use crate::{
 use proto::{Spawner, v1};
 
 /// With the `hosts` provider, `disco` itself installs the nodes. With other providers the leader launches machines.
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, nodes: u32, yes: bool) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, nodes: u32, yes: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let cluster = if context.socket.is_some() { None } else { context.cluster()? };
     if cluster.map(|cluster| site_of(&cluster.provider)).transpose()?.is_some_and(|site| site.scales_from_here()) {

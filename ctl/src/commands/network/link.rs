@@ -11,7 +11,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use proto::v1;
 use serde_json::{Value, json};
 
@@ -101,7 +101,7 @@ async fn change(session: &mut ClusterSession, service: &str, mut links: Vec<v1::
         link.target = session.service_name(&link.target).await?;
     }
     let change = v1::project_write::Change::Links(v1::LinksChange { service: service.clone(), links });
-    let reply = session.client.change(&Project::of(&service), change).await;
+    let reply = session.client.change(&ProjectName::of(&service), change).await;
     let reply = reply.map_err(|error| error.failure(format!("cannot change the links of `{}`", plain(&service))))?;
     if wait {
         rollout::until_rolled(&mut session.client, std::slice::from_ref(&service), |words| progress.line(words)).await?;

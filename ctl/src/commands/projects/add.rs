@@ -3,10 +3,10 @@
 
 use super::init;
 use crate::{
-    args::{Global, table::ComposeFiles},
+    args::{GlobalFlags, table::ComposeFiles},
     compose::{
         Stack, is_compose,
-        read_options::{Naming, Reading},
+        read_options::{Naming, ReadOptions},
         script,
     },
     folder::{
@@ -37,7 +37,7 @@ struct Addition {
     module: Option<(String, String)>,
 }
 
-pub fn run(global: &Global, out: Out, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
+pub fn run(global: &GlobalFlags, out: Out, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let path = context.folder.join(ENTRY);
     let text = fs::read_to_string(&path).map_err(|e| {
@@ -67,20 +67,20 @@ pub fn run(global: &Global, out: Out, given: &ComposeFiles, eject: bool) -> Resu
     Ok(Exit::Done)
 }
 
-pub fn init(global: &Global, out: Out, provider: &str, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
+pub fn init(global: &GlobalFlags, out: Out, provider: &str, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
     let (files, next) = init::files(global, provider)?;
     write_with_stack(global, out, files, next, given, eject)
 }
 
-fn reading(context: &Context, given: &ComposeFiles) -> Result<Reading, Failure> {
+fn reading(context: &Context, given: &ComposeFiles) -> Result<ReadOptions, Failure> {
     let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
     let (merge, env_files) = (given.merge.as_deref().map(paths).transpose()?, paths(&given.env_files)?);
-    Ok(Reading { name: Naming::New, merge, env_files, traefik: true, at_localhost: given.at_localhost, ..Reading::default() })
+    Ok(ReadOptions { name: Naming::New, merge, env_files, traefik: true, at_localhost: given.at_localhost, ..ReadOptions::default() })
 }
 
 /// Writes the files of an example, with the services of the Compose file.
 pub fn write_with_stack(
-    global: &Global,
+    global: &GlobalFlags,
     out: Out,
     mut files: Vec<(&str, String)>,
     next: &str,
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn later_commands_read_what_init_has_read_also_in_a_renamed_folder() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| Global { dir: Some(dir.path().join(name)), ..Global::default() };
+        let at = |name: &str| GlobalFlags { dir: Some(dir.path().join(name)), ..GlobalFlags::default() };
         fs::create_dir(dir.path().join("static")).unwrap();
         for (name, text) in [
             ("static/compose.yaml", "services: { db: { image: a, volumes: ['data:/data'] } }\nvolumes: { data: }"),

@@ -16,7 +16,7 @@ use crate::{
 };
 use disco_model::{
     problem::Problem,
-    projects::{plan_line::PlannedChange, project::Project},
+    projects::{plan_line::PlannedChange, project::ProjectName},
     services::service::single_of,
 };
 use proto::v1::{self, project_write::Change, write_request::Op};
@@ -26,12 +26,12 @@ const CANNOT: &str = "cannot apply";
 
 pub async fn run(mut session: ClusterSession, yes: bool, waits: bool, overwrites: bool) -> Result<Exit, Failure> {
     let modules = Modules::collect(&session.context)?;
-    run_with(&mut session, modules, Manner { waits, overwrites, ..Manner::default() }, yes).await.map(|_| Exit::Done)
+    run_with(&mut session, modules, ApplyStyle { waits, overwrites, ..ApplyStyle::default() }, yes).await.map(|_| Exit::Done)
 }
 
 /// What differs between `disco apply` and the commands of Compose.
 #[derive(Clone, Copy)]
-pub struct Manner {
+pub struct ApplyStyle {
     /// Which changes need a question.
     pub asks: fn(&v1::PlannedChange) -> bool,
     /// An update that has stopped earlier gets another attempt, because its cause may be gone.
@@ -42,9 +42,9 @@ pub struct Manner {
     pub is_step: bool,
 }
 
-impl Default for Manner {
-    fn default() -> Manner {
-        Manner { asks: |_| true, retries: false, waits: true, overwrites: false, is_step: false }
+impl Default for ApplyStyle {
+    fn default() -> ApplyStyle {
+        ApplyStyle { asks: |_| true, retries: false, waits: true, overwrites: false, is_step: false }
     }
 }
 
@@ -60,8 +60,8 @@ pub fn loses_data(change: &v1::PlannedChange) -> bool {
     difference::is_weighty(change) && !matches!(read, Some(PlannedChange::ServiceRemoved { lost: None, .. }))
 }
 
-pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner: Manner, yes: bool) -> Result<Applied, Failure> {
-    let (project, Manner { asks, retries, waits: wait, overwrites: overwrite, is_step }) = (session.project()?, manner);
+pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner: ApplyStyle, yes: bool) -> Result<Applied, Failure> {
+    let (project, ApplyStyle { asks, retries, waits: wait, overwrites: overwrite, is_step }) = (session.project()?, manner);
     if !is_step {
         modules.warn(session.out);
     }
@@ -175,13 +175,13 @@ pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner
     Ok(Applied { index, modules })
 }
 
-fn ports_in_use(project: &Project, status: &v1::Status) -> impl Iterator<Item = Problem> {
+fn ports_in_use(project: &ProjectName, status: &v1::Status) -> impl Iterator<Item = Problem> {
     let problems = status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
     problems.filter(|problem| matches!(problem, Problem::PortInUse { service, .. } if project.owns(service)))
 }
 
 /// A node that has found a public port in use tries it again only when a person asks. Returns the services with such ports.
-async fn retry_ports(session: &mut ClusterSession, project: &Project, status: &v1::Status) -> Result<Vec<String>, Failure> {
+async fn retry_ports(session: &mut ClusterSession, project: &ProjectName, status: &v1::Status) -> Result<Vec<String>, Failure> {
     let service = |problem| if let Problem::PortInUse { service, .. } = problem { Some(service) } else { None };
     let services: Vec<String> = ports_in_use(project, status).filter_map(service).collect();
     if !services.is_empty() {
@@ -199,7 +199,7 @@ fn not_stored(error: CallError) -> Failure {
 
 /// The services to wait for: those that change now, and those whose volume is resized. If nothing changes, returns the services that an
 /// earlier apply left unfinished. Otherwise a second apply would report success even though an update has stopped partway.
-fn awaited(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
+fn awaited(project: &ProjectName, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
     if changes.is_empty() {
         return unfinished(project, status);
     }
@@ -217,14 +217,14 @@ fn awaited(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status
 }
 
 /// The project's services whose update has stopped, and that do not change now.
-fn stalled(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
+fn stalled(project: &ProjectName, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
     let changed: Vec<String> = difference::services(changes).iter().map(|name| project.full_name(name)).collect();
     let has_stopped = |name: &String| status.services.iter().any(|service| service.name == *name && service.roll == "stopped");
     unfinished(project, status).into_iter().filter(|name| has_stopped(name) && !changed.contains(name)).collect()
 }
 
 /// The project's services whose last update is not complete.
-fn unfinished(project: &Project, status: &v1::Status) -> Vec<String> {
+fn unfinished(project: &ProjectName, status: &v1::Status) -> Vec<String> {
     let own = status.services.iter().filter(|service| project.owns(&service.name) && single_of(&service.name).is_none());
     own.filter(|service| service.roll != "done").map(|service| service.name.clone()).collect()
 }
@@ -318,8 +318,8 @@ mod tests {
         let flapping = samples::service("flapping", 1, "going", &[("starting", 1, true)]);
         let status = v1::Status { services: vec![flapping, samples::service("web", 1, "going", &[])], ..samples::status() };
         let change = |subject: &str| v1::PlannedChange { sign: "~".into(), subject: subject.into(), ..Default::default() };
-        assert_eq!(awaited(&Project::FIRST, &[change("service web")], &status), ["web"]);
-        assert_eq!(awaited(&Project::FIRST, &[], &status), ["flapping", "web"], "a second apply must not report success");
-        assert!(awaited(&Project::FIRST, &[change("key motd")], &status).is_empty());
+        assert_eq!(awaited(&ProjectName::FIRST, &[change("service web")], &status), ["web"]);
+        assert_eq!(awaited(&ProjectName::FIRST, &[], &status), ["flapping", "web"], "a second apply must not report success");
+        assert!(awaited(&ProjectName::FIRST, &[change("key motd")], &status).is_empty());
     }
 }

@@ -2,7 +2,7 @@
 
 use super::everyday::{prepare, selection};
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     commands::{cluster::destroy, session::ClusterSession},
     folder::{context::Context, machine::Machine, modules},
     render::volumes,
@@ -12,7 +12,7 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use proto::{
     Spawner,
     v1::{self, project_write::Change, write_request::Op},
@@ -20,20 +20,20 @@ use proto::{
 use std::collections::BTreeSet;
 
 /// Without flags, these are all that the folder has started.
-pub fn of(context: &Context) -> Vec<Project> {
+pub fn of(context: &Context) -> Vec<ProjectName> {
     let owners = Machine::of_user().ok().filter(|_| context.is_for_machine()).map(|machine| machine.owners()).unwrap_or_default();
     let named = modules::project(context).ok().filter(|_| context.node.is_some());
     let is_all = !context.call.flags.choose_files() && context.project.is_none();
     let own = owners
         .iter()
         .filter(|(name, owner)| is_all && owner.is(&context.folder) || named.as_ref().is_some_and(|named| named.name() == *name));
-    own.filter_map(|(name, _)| Project::parse(name)).collect()
+    own.filter_map(|(name, _)| ProjectName::parse(name)).collect()
 }
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, projects: &[Project], yes: bool) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, projects: &[ProjectName], yes: bool) -> Result<Exit, Failure> {
     let (machine, folder) = (Machine::of_user()?, Context::new(global)?.folder);
     let _lock = machine.lock()?;
-    let home = Global { dir: Some(machine.folder.clone()), compose: Default::default(), project: None, ..global.clone() };
+    let home = GlobalFlags { dir: Some(machine.folder.clone()), compose: Default::default(), project: None, ..global.clone() };
     let is_other = |name: &str| projects.iter().all(|project| project.name() != name);
     // A folder that has used `disco connect` is no owner, so only the node knows all projects.
     let is_needed = async || {
@@ -54,15 +54,14 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, projects: &[Proje
 }
 
 /// `external`: the volumes that other folders may want, even if none uses them now.
-async fn remove(mut session: ClusterSession, projects: &[Project], external: &BTreeSet<String>, yes: bool) -> Result<(), Failure> {
+async fn remove(mut session: ClusterSession, projects: &[ProjectName], external: &BTreeSet<String>, yes: bool) -> Result<(), Failure> {
     let (out, names) = (session.out, projects.iter().map(|project| format!("`{project}`")).collect::<Vec<_>>().join(" and "));
     let what = format!("cannot destroy project {names}");
     let mut status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let is_own = |name: &String| !name.starts_with('/') && projects.iter().any(|project| project.owns(name));
-    let (going, shared): (Vec<_>, Vec<_>) =
-        status.volumes.iter().filter(|volume| is_own(&volume.name)).partition(|volume| {
-            volume.used_by.iter().all(is_own) && !external.contains(&*Project::of(&volume.name).short_name(&volume.name))
-        });
+    let (going, shared): (Vec<_>, Vec<_>) = status.volumes.iter().filter(|volume| is_own(&volume.name)).partition(|volume| {
+        volume.used_by.iter().all(is_own) && !external.contains(&*ProjectName::of(&volume.name).short_name(&volume.name))
+    });
     let data: String = going.iter().map(|volume| format!(", {}", volumes::sentence(volume, &status))).collect();
     if !ask(out, yes, &format!("Destroy project {names}{data}?")).await? {
         return Err(Failure::negative("nothing was destroyed"));

@@ -5,7 +5,7 @@ use crate::{
     commands::session::ClusterSession,
     terminal::message::{Exit, Failure},
 };
-use disco_model::{base::limits::SCRIPT_PRINTED_BYTES_MAX, projects::project::Project};
+use disco_model::{base::limits::SCRIPT_PRINTED_BYTES_MAX, projects::project::ProjectName};
 use proto::v1::EvalRequest;
 use serde_json::{Value, json};
 
@@ -45,7 +45,7 @@ pub fn to_json(printed: String) -> Result<Value, Failure> {
 ///
 /// # Errors
 /// The expression throws, cluster.js does not load, or no leader answers.
-pub async fn evaluate(client: &mut Client, project: &Project, expression: &str) -> Result<String, Failure> {
+pub async fn evaluate(client: &mut Client, project: &ProjectName, expression: &str) -> Result<String, Failure> {
     let asked = EvalRequest { expression: expression.to_owned(), project: project.name().to_owned() };
     let reply = client.eval(asked).await.map_err(|e| e.failure(CANNOT))?;
     if reply.error.is_empty() {

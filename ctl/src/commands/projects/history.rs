@@ -10,7 +10,7 @@ use crate::{
         text::{age, plain},
     },
 };
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use proto::v1::{self, project_read::Query, read_reply};
 use serde_json::json;
 
@@ -55,7 +55,7 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
 
 /// # Errors
 /// No node answers, or the cluster runs an earlier release.
-pub async fn read(client: &mut Client, project: &Project, stale: bool) -> Result<Vec<v1::Version>, Failure> {
+pub async fn read(client: &mut Client, project: &ProjectName, stale: bool) -> Result<Vec<v1::Version>, Failure> {
     let what = "cannot list the versions";
     match client.look_up(stale, project, Query::History(v1::HistoryQuery {})).await.map_err(|e| e.failure(what))? {
         read_reply::Result::History(history) => Ok(history.versions),

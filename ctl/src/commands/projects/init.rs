@@ -2,7 +2,7 @@
 //! examples.
 
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     folder::context::Context,
     provider::aws::type_with_program,
     terminal::{
@@ -11,7 +11,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use disco_provider::aws::site::INSTANCE_TYPE;
 use std::{
     fs::{self, OpenOptions},
@@ -47,7 +47,7 @@ const PROJECT_NAME: &str = "\"blog\"";
 const COMMON: [(&str, &str); 2] = [("disco.d.ts", include_str!("../../../../docs/disco.d.ts")), (GITIGNORE, ".disco/\n")];
 const GITIGNORE: &str = ".gitignore";
 
-pub fn run(global: &Global, out: Out, provider: &str) -> Result<Exit, Failure> {
+pub fn run(global: &GlobalFlags, out: Out, provider: &str) -> Result<Exit, Failure> {
     let (own, next) = files(global, provider)?;
     write(global, out, &own, next)
 }
@@ -59,9 +59,9 @@ type Prepared = (Vec<(&'static str, String)>, &'static str);
 ///
 /// # Errors
 /// The project's name is not valid.
-pub fn files(global: &Global, provider: &str) -> Result<Prepared, Failure> {
+pub fn files(global: &GlobalFlags, provider: &str) -> Result<Prepared, Failure> {
     if let Some(name) = &global.project {
-        let project = Project::parse(name).filter(|project| !project.is_first());
+        let project = ProjectName::parse(name).filter(|project| !project.is_first());
         let project = project.ok_or_else(|| Failure::error(format!("`{}` is not a valid project name", plain(name))))?;
         let text = PROJECT.replace(PROJECT_NAME, &format!("\"{project}\""));
         return Ok((
@@ -84,7 +84,7 @@ pub fn files(global: &Global, provider: &str) -> Result<Prepared, Failure> {
 ///
 /// # Errors
 /// One of the files already exists. In that case, the folder stays unchanged.
-pub fn write(global: &Global, out: Out, own: &[(&str, String)], next: &str) -> Result<Exit, Failure> {
+pub fn write(global: &GlobalFlags, out: Out, own: &[(&str, String)], next: &str) -> Result<Exit, Failure> {
     if let Some(folder) = &global.dir {
         fs::create_dir_all(folder).map_err(|e| Failure::error(format!("cannot make the folder {}", folder.display())).caused_by(&e))?;
     }
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn init_writes_once_and_overwrites_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let global = Global { dir: Some(dir.path().join("new")), ..Global::default() };
+        let global = GlobalFlags { dir: Some(dir.path().join("new")), ..GlobalFlags::default() };
         let out = Out { json: false, paint: crate::terminal::text::Paint::off() };
         run(&global, out, "local").unwrap();
         let client = dir.path().join("new/client.js");

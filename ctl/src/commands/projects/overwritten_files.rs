@@ -8,13 +8,13 @@ use crate::{
     folder::modules::Modules,
     terminal::{message::Failure, progress::Progress, prompt::ask, text::plain},
 };
-use disco_model::{projects::project::Project, services::container::Agreement};
+use disco_model::{projects::project::ProjectName, services::container::OverwriteConsent};
 use disco_pki::random_bytes;
 use proto::v1;
 use std::io::{self, IsTerminal as _};
 
 /// What the project's services lack.
-pub fn of(project: &Project, status: &v1::Status) -> Vec<v1::HeldFiles> {
+pub fn of(project: &ProjectName, status: &v1::Status) -> Vec<v1::HeldFiles> {
     let services = status.services.iter().filter(|service| project.owns(&service.name));
     let mut held: Vec<v1::HeldFiles> = services.flat_map(|service| service.held_files.clone()).collect();
     held.sort_by(|one, other| one.path.cmp(&other.path));
@@ -33,7 +33,7 @@ pub fn describe(held: &v1::HeldFiles) -> String {
 /// The user keeps some of the service's files, or a service fails.
 pub async fn settle(
     session: &mut ClusterSession,
-    project: &Project,
+    project: &ProjectName,
     modules: &mut Modules,
     planned: &v1::PlanReply,
     held: Vec<v1::HeldFiles>,
@@ -54,7 +54,7 @@ pub async fn settle(
     }
     let volumes = session.client.status(false).await.map_err(|e| e.failure("cannot replace the files"))?.volumes;
     let newest_volume = volumes.iter().map(|volume| volume.number).max().unwrap_or(0);
-    modules.overwrite(agreed, Agreement { id: u64::from_le_bytes(random_bytes()), newest_volume });
+    modules.overwrite(agreed, OverwriteConsent { id: u64::from_le_bytes(random_bytes()), newest_volume });
     let index = version::send(&mut session.client, project, modules, planned).await.map_err(|e| e.failure("cannot replace the files"))?;
     let status = rollout::until_loaded(&mut session.client, project, index).await?;
     let changed = status.services.into_iter().filter(|service| project.owns(&service.name) && service.roll == "going");

@@ -1,7 +1,7 @@
 //! `disco plan`: shows what `disco apply` would change.
 
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     cluster::{client::Client, docker_logins, local_files::LocalFiles, local_images},
     commands::session::ClusterSession,
     folder::{context::Context, modules::Modules},
@@ -15,7 +15,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::projects::{plan_line::PlannedChange, project::Project};
+use disco_model::projects::{plan_line::PlannedChange, project::ProjectName};
 use proto::{Spawner, v1};
 use std::{collections::BTreeSet, io::IsTerminal as _};
 
@@ -24,7 +24,7 @@ pub const LATER: &str = "!";
 const NO_SCOPES: &str = "too_old";
 
 /// Shows what `disco apply` would change. If there is no cluster yet, shows what `disco bootstrap` would create.
-pub async fn before_or_after(global: &Global, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
+pub async fn before_or_after(global: &GlobalFlags, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     if context.socket.is_none() && context.cluster()?.is_none() && Script::is_there(&context) {
         return rehearsal::run(&context, out).await;
@@ -76,7 +76,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
 ///
 /// # Errors
 /// The script fails, or no leader answers.
-pub async fn ask(client: &mut Client, project: &Project, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+pub async fn ask(client: &mut Client, project: &ProjectName, modules: &Modules) -> Result<v1::PlanReply, Failure> {
     let mut reply = ask_for_all(client, project, modules).await?;
     reply.changes.retain(|change| change.sign != LATER);
     Ok(reply)
@@ -84,7 +84,7 @@ pub async fn ask(client: &mut Client, project: &Project, modules: &Modules) -> R
 
 /// Like [`ask`]. If an image needs a login that Docker has on this machine, offers to store that in the cluster. `--yes` does not answer
 /// this: a script may have a personal login, or one that ends in an hour.
-pub async fn ask_with_logins(client: &mut Client, out: Out, project: &Project, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+pub async fn ask_with_logins(client: &mut Client, out: Out, project: &ProjectName, modules: &Modules) -> Result<v1::PlanReply, Failure> {
     let mut offered = BTreeSet::from([String::new()]);
     loop {
         let mut reply = send(client, project, modules).await?;
@@ -111,11 +111,11 @@ pub async fn ask_with_logins(client: &mut Client, out: Out, project: &Project, m
 }
 
 /// Like [`ask`], but also returns the changes that happen later ([`LATER`]).
-async fn ask_for_all(client: &mut Client, project: &Project, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+async fn ask_for_all(client: &mut Client, project: &ProjectName, modules: &Modules) -> Result<v1::PlanReply, Failure> {
     checked(send(client, project, modules).await?, modules)
 }
 
-async fn send(client: &mut Client, project: &Project, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+async fn send(client: &mut Client, project: &ProjectName, modules: &Modules) -> Result<v1::PlanReply, Failure> {
     client.must_know(project).await.map_err(|e| e.failure("cannot plan").into_no())?;
     // Exit code 2 means "there are changes", so a failed plan must exit with 1.
     client.plan(modules.request(project)).await.map_err(|e| e.failure("cannot plan").into_no())
@@ -127,7 +127,7 @@ fn checked(reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Fai
         return Err(failure.hint("name none, or run `disco upgrade` and `disco upgrade --finish`"));
     }
     if reply.error.is_empty() {
-        let is_unknown = |name: &&String| !reply.chosen.keys().any(|full| Project::of(full).short_name(full) == **name);
+        let is_unknown = |name: &&String| !reply.chosen.keys().any(|full| ProjectName::of(full).short_name(full) == **name);
         return modules.scope.only.iter().find(is_unknown).map_or(Ok(()), |name| Err(modules.no_service(name))).map(|()| reply);
     }
     let failure = Failure::negative("the script failed").because(reply.error);

@@ -10,7 +10,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::{base::spelling::nearest, projects::project::Project, refusal::Reason};
+use disco_model::{base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason};
 use proto::v1::{self, project_write::Change};
 
 pub async fn run(session: ClusterSession, command: ProjectCommand) -> Result<Exit, Failure> {
@@ -34,9 +34,9 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let cannot = format!("cannot remove project `{}`", plain(name));
     let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
-    let Some(project) = Project::parse(name).filter(|project| status.projects.iter().any(|known| known.name == project.name())) else {
-        let failure =
-            Failure::negative(format!("there is no project `{}`", plain(name))).not_found(Some(Reason::NoProject { project: name.into() }));
+    let Some(project) = ProjectName::parse(name).filter(|project| status.projects.iter().any(|known| known.name == project.name())) else {
+        let failure = Failure::negative(format!("there is no project `{}`", plain(name)))
+            .not_found(Some(RefusalReason::NoProject { project: name.into() }));
         return Err(match nearest(name, status.projects.iter().map(|known| known.name.clone()).filter(|known| !known.is_empty())) {
             Some(near) => failure.hint(format!("did you mean `{near}`?")),
             None => failure.hint("`disco project ls` lists them"),

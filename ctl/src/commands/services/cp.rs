@@ -8,7 +8,7 @@ use crate::{
     commands::session::ClusterSession,
     terminal::{
         message::{Exit, Failure, ProgramError},
-        meter::Meter,
+        meter::ProgressBar,
     },
 };
 use async_channel::Sender;
@@ -41,7 +41,7 @@ mv -fT "$new/$2" "$to""#;
 
 /// One side of a copy.
 #[derive(Debug, PartialEq, Eq)]
-enum Place {
+enum CopyOperand {
     Here(PathBuf),
     /// A path in the environment of a task, like `web.3:/srv/file`.
     Beside {
@@ -50,34 +50,34 @@ enum Place {
     },
 }
 
-impl Place {
+impl CopyOperand {
     /// A text that begins with `.` or `/` is always a path on this machine.
-    fn parse(text: &str) -> Place {
+    fn parse(text: &str) -> CopyOperand {
         match text.split_once(':') {
             Some((task, path)) if !task.is_empty() && !task.starts_with(['.', '/']) && !path.is_empty() => {
-                Place::Beside { task: task.into(), path: path.into() }
+                CopyOperand::Beside { task: task.into(), path: path.into() }
             }
-            _ => Place::Here(text.into()),
+            _ => CopyOperand::Here(text.into()),
         }
     }
 }
 
 pub async fn run(session: ClusterSession, from: &str, to: &str) -> Result<Exit, Failure> {
-    copy(session, (from, to), (Place::parse(from), Place::parse(to))).await
+    copy(session, (from, to), (CopyOperand::parse(from), CopyOperand::parse(to))).await
 }
 
 pub async fn into_task(session: ClusterSession, file: &Path, task: &str, path: &Path) -> Result<Exit, Failure> {
-    let places = (Place::Here(file.into()), Place::Beside { task: task.into(), path: path.into() });
+    let places = (CopyOperand::Here(file.into()), CopyOperand::Beside { task: task.into(), path: path.into() });
     copy(session, (&file.to_string_lossy(), task), places).await
 }
 
-async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Place, Place)) -> Result<Exit, Failure> {
+async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (CopyOperand, CopyOperand)) -> Result<Exit, Failure> {
     let cannot = format!("cannot copy `{from}` to `{to}`");
     let start = |task: String, command: Vec<String>| Input::Start(v1::ExecStart { task, command, ..Default::default() });
-    let (meter, label) = (Meter::default(), format!("copying {from}"));
+    let (meter, label) = (ProgressBar::default(), format!("copying {from}"));
     let failed = |error: ProgramError| Failure::negative(cannot.as_str()).because(error);
     match places {
-        (Place::Here(file), Place::Beside { task, path }) => {
+        (CopyOperand::Here(file), CopyOperand::Beside { task, path }) => {
             let (folder, name) = parts(&file).map_err(|why| failed(why.into()))?;
             let packed = pack(&folder, &name);
             let local = spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
@@ -95,7 +95,7 @@ async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Pl
             let (sent, received) = zip(smol::unblock(move || send(local, &to)), received).await;
             received.map_err(ProgramError::Other).and(sent).map_err(failed)?;
         }
-        (Place::Beside { task, path }, Place::Here(file)) => {
+        (CopyOperand::Beside { task, path }, CopyOperand::Here(file)) => {
             let (folder, name) = parts(&path).map_err(|why| failed(why.into()))?;
             let unpacked = unpack(&file, &name);
             let mut local = spawn(&unpacked[0], &unpacked[1..], Stdio::piped(), Stdio::null()).map_err(failed)?;
@@ -108,10 +108,10 @@ async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Pl
             let received = meter.during(&label, receive(outputs, archive)).await;
             received.map_err(ProgramError::Other).and(end(&mut local)).map_err(failed)?;
         }
-        (Place::Here(_), Place::Here(_)) => {
+        (CopyOperand::Here(_), CopyOperand::Here(_)) => {
             return Err(Failure::error("neither side is a task").hint("write one of them as web.3:/srv/file"));
         }
-        (Place::Beside { .. }, Place::Beside { .. }) => {
+        (CopyOperand::Beside { .. }, CopyOperand::Beside { .. }) => {
             return Err(Failure::error("both sides are tasks").hint("copy it to this machine first"));
         }
     }
@@ -194,11 +194,11 @@ mod tests {
 
     #[test]
     fn a_path_of_a_task_begins_with_the_tasks_name() {
-        let beside = |task: &str, path: &str| Place::Beside { task: task.into(), path: path.into() };
-        assert_eq!(Place::parse("web.3:/srv/file"), beside("web.3", "/srv/file"));
-        assert_eq!(Place::parse("blog/web:notes"), beside("blog/web", "notes"));
+        let beside = |task: &str, path: &str| CopyOperand::Beside { task: task.into(), path: path.into() };
+        assert_eq!(CopyOperand::parse("web.3:/srv/file"), beside("web.3", "/srv/file"));
+        assert_eq!(CopyOperand::parse("blog/web:notes"), beside("blog/web", "notes"));
         for here in ["file", "./a:b", "/a:b", "../x", ":x", "a:"] {
-            assert_eq!(Place::parse(here), Place::Here(here.into()), "{here}");
+            assert_eq!(CopyOperand::parse(here), CopyOperand::Here(here.into()), "{here}");
         }
     }
 }

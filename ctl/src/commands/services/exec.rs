@@ -11,7 +11,7 @@ use crate::{
     commands::session::ClusterSession,
     terminal::{
         message::{Exit, Failure},
-        raw::{self, Raw},
+        raw::{self, RawMode},
     },
 };
 use async_channel::Sender;
@@ -72,8 +72,10 @@ pub async fn attach(
         }
         error => error.failure(what),
     })?;
-    let raw =
-        terminal.map(|_| Raw::begin()).transpose().map_err(|error| Failure::error("cannot use the terminal").because(error.to_string()))?;
+    let raw = terminal
+        .map(|_| RawMode::begin())
+        .transpose()
+        .map_err(|error| Failure::error("cannot use the terminal").because(error.to_string()))?;
     let typed = input.clone();
     // This thread cannot be ended while it waits for input. It ends with the process.
     let (failed, failure) = async_channel::bounded(1);

@@ -9,7 +9,7 @@
 
 use super::service;
 use crate::{
-    args::table::Logs,
+    args::table::LogsArgs,
     commands::session::ClusterSession,
     render::{json, services::name_of},
     terminal::{
@@ -21,7 +21,7 @@ use crate::{
 };
 use disco_model::projects::{
     deploy::{SERVICE_PREFIX, service_of},
-    project::Project,
+    project::ProjectName,
 };
 use futures_lite::future::poll_once;
 use proto::v1;
@@ -41,7 +41,7 @@ const PAUSE_MISSING: Duration = Duration::from_secs(2);
 /// Lines that arrive together are written together, up to this many bytes.
 const UNWRITTEN_MAX: usize = 32 * 1024;
 
-fn logs_request(project: &Project, wanted: &Logs, now_ms: u64) -> v1::LogsRequest {
+fn logs_request(project: &ProjectName, wanted: &LogsArgs, now_ms: u64) -> v1::LogsRequest {
     // `--task` is a number (`3`) or a name (`web.3`). Only a name needs the project as a prefix.
     let full_name = |task: String| if task.parse::<u64>().is_ok() { task } else { project.full_name(&task) };
     v1::LogsRequest {
@@ -56,13 +56,13 @@ fn logs_request(project: &Project, wanted: &Logs, now_ms: u64) -> v1::LogsReques
 }
 
 /// `disco logs --build`.
-pub async fn of_deploys(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Failure> {
+pub async fn of_deploys(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, Failure> {
     let (project, _) = crate::commands::projects::deploy::command::find(&mut session).await?;
-    session.context.project = Some(Project::FIRST.to_string());
-    run(session, Logs { service: service_of(&project), ..wanted }).await
+    session.context.project = Some(ProjectName::FIRST.to_string());
+    run(session, LogsArgs { service: service_of(&project), ..wanted }).await
 }
 
-pub async fn run(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, Failure> {
     let mut request = logs_request(&session.project()?, &wanted, now_ms());
     request.service = session.service_name(&wanted.service).await?;
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
@@ -75,7 +75,7 @@ pub async fn run(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Fail
     let mut printer = Printer {
         nodes: status.nodes,
         times: wanted.times,
-        seen: Seen::default(),
+        seen: PrintedOffsets::default(),
         missing: BTreeSet::new(),
         has_gap: false,
         width: 0,
@@ -196,7 +196,7 @@ struct Printer {
     nodes: Vec<v1::Node>,
     /// Whether to begin each line with its time.
     times: bool,
-    seen: Seen,
+    seen: PrintedOffsets,
     /// Nodes whose log cannot be read, and for which a warning was already printed.
     missing: BTreeSet<String>,
     /// Whether a node has deleted a part of a log before it was read.
@@ -285,14 +285,14 @@ fn for_terminal(text: &[u8]) -> Vec<u8> {
 /// Records how much of each task's log was printed, so that the command can skip lines that arrive a second time. For visitors' requests,
 /// the position is kept per node, not per task.
 #[derive(Default)]
-struct Seen {
+struct PrintedOffsets {
     printed_to: BTreeMap<String, u64>,
     /// Set when a request is repeated. Lines up to this position in each task's log were already printed, and are skipped.
     skip_to: BTreeMap<String, u64>,
     newest_ms: u64,
 }
 
-impl Seen {
+impl PrintedOffsets {
     fn is_new(&mut self, line: &v1::LogLine) -> bool {
         let log = if line.request.is_some() { &line.node } else { &line.task };
         if self.skip_to.get(log).is_some_and(|known| line.end <= *known) {
@@ -319,8 +319,16 @@ mod tests {
     use super::*;
     use crate::render::samples;
 
-    fn wanted(task: Option<&str>) -> Logs {
-        Logs { service: "web".into(), task: task.map(str::to_owned), follow: false, since: None, tail: None, times: false, requests: false }
+    fn wanted(task: Option<&str>) -> LogsArgs {
+        LogsArgs {
+            service: "web".into(),
+            task: task.map(str::to_owned),
+            follow: false,
+            since: None,
+            tail: None,
+            times: false,
+            requests: false,
+        }
     }
 
     fn line(task: &str, end: u64) -> v1::LogLine {
@@ -336,8 +344,8 @@ mod tests {
 
     #[test]
     fn lines_that_are_sent_again_after_a_lost_connection_are_skipped() {
-        let mut seen = Seen::default();
-        let request = logs_request(&Project::FIRST, &Logs { follow: true, tail: Some(10), ..wanted(None) }, 0);
+        let mut seen = PrintedOffsets::default();
+        let request = logs_request(&ProjectName::FIRST, &LogsArgs { follow: true, tail: Some(10), ..wanted(None) }, 0);
         assert_eq!(seen.prepare_repeated_request(&request), request, "the request must stay the same while nothing has been printed");
         assert!([("web.1", 6), ("web.2", 6), ("web.1", 12)].iter().all(|(task, end)| seen.is_new(&line(task, *end))));
         let again = seen.prepare_repeated_request(&request);
@@ -355,7 +363,7 @@ mod tests {
         assert_eq!(request_text(&v1::VisitorRequest { address, host, bytes: Some(5), ..request.clone() }), "GET /a 200 12ms 5B a.org ::1");
         assert_eq!(request_text(&v1::VisitorRequest { status: 0, ..request.clone() }), "GET /a left 12ms - - -");
         let line = |task: &str, end| v1::LogLine { request: Some(request.clone()), ..line(task, end) };
-        let mut seen = Seen::default();
+        let mut seen = PrintedOffsets::default();
         assert!(seen.is_new(&line("web.1", 8)));
         seen.prepare_repeated_request(&v1::LogsRequest::default());
         assert_eq!([line("web.2", 7), line("web.2", 8), line("web.2", 9)].map(|line| seen.is_new(&line)), [false, false, true]);
@@ -373,7 +381,7 @@ mod tests {
     fn an_unknown_task_name_is_refused_and_the_hint_lists_the_tasks() {
         let mut status = samples::status();
         status.services = vec![samples::service("web", 1, "done", &[("running", 2, true)])];
-        let ask = |task: &str| logs_request(&Project::FIRST, &wanted(Some(task)), 0);
+        let ask = |task: &str| logs_request(&ProjectName::FIRST, &wanted(Some(task)), 0);
         for (task, task_is_known) in [("web.1", true), ("1", true), ("web.77", false), ("", true)] {
             assert_eq!(is_known_task(&status, &ask(task)), Ok(task_is_known), "{task}");
         }

@@ -6,17 +6,17 @@
 
 use super::{exec, service::find};
 use crate::{
-    args::{Global, table::Run},
+    args::{GlobalFlags, table::RunArgs},
     cluster::{local_files::LocalFiles, local_images::send_changed, status_watch::StatusWatch},
     commands::{
-        projects::{apply, apply::Manner, everyday::prepare, plan},
+        projects::{apply, apply::ApplyStyle, everyday::prepare, plan},
         session::ClusterSession,
     },
     folder::{context::Context, modules::Modules},
     render::plan::is_weighty,
     terminal::{
         message::{Exit, Failure},
-        meter::Meter,
+        meter::ProgressBar,
         out::Out,
         progress::Progress,
         text::plain,
@@ -25,7 +25,7 @@ use crate::{
 use disco_model::{
     base::codec,
     services::{
-        container::Content,
+        container::TextOrSecret,
         service::{ServiceSpec, single_name},
     },
 };
@@ -36,7 +36,7 @@ use proto::{
 use serde_json::json;
 use std::collections::BTreeMap;
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Run) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: RunArgs) -> Result<Exit, Failure> {
     let mut global = global.clone();
     let adjustments = &mut global.compose.adjustments;
     adjustments.named.push(wish.service.clone());
@@ -66,7 +66,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Run) -> Res
 
 /// Starts what the service depends on, sends what it needs, and returns it as the folder declares it now. `None`: the cluster's own
 /// declaration counts, as for a service of cluster.js without flags.
-async fn declared(session: &mut ClusterSession, service: &str, wish: &Run) -> Result<Option<v1::RunTask>, Failure> {
+async fn declared(session: &mut ClusterSession, service: &str, wish: &RunArgs) -> Result<Option<v1::RunTask>, Failure> {
     let (project, out, has_flags) = (session.project()?, session.out, wish.changes != Default::default());
     let name = project.short_name(service).into_owned();
     let is_own = project.owns(service) && session.is_about_folder();
@@ -95,7 +95,7 @@ async fn declared(session: &mut ClusterSession, service: &str, wish: &Run) -> Re
     if let Some(needs) = needs.filter(|needs| !wish.no_deps && !needs.after.is_empty()) {
         others.choose(needs.after, true);
         others.scope.keeps_images = true;
-        apply::run_with(session, others, Manner { asks: is_weighty, is_step: true, ..Manner::default() }, wish.yes).await?;
+        apply::run_with(session, others, ApplyStyle { asks: is_weighty, is_step: true, ..ApplyStyle::default() }, wish.yes).await?;
     }
     modules.choose([name], false);
     modules.check_protections(out, |_| false)?;
@@ -112,7 +112,7 @@ async fn declared(session: &mut ClusterSession, service: &str, wish: &Run) -> Re
 }
 
 /// Applies the flags. The secrets get new names, so that the service's own tasks keep their values. Returns them.
-fn change(spec: &mut ServiceSpec, Run { changes, .. }: &Run, mut values: BTreeMap<String, Vec<u8>>) -> Vec<v1::SecretSet> {
+fn change(spec: &mut ServiceSpec, RunArgs { changes, .. }: &RunArgs, mut values: BTreeMap<String, Vec<u8>>) -> Vec<v1::SecretSet> {
     for (name, value) in &changes.env {
         let secrets = spec.env_secrets.get_or_insert_default();
         (_, _) = (spec.env.remove(name), secrets.remove(name));
@@ -132,7 +132,7 @@ fn change(spec: &mut ServiceSpec, Run { changes, .. }: &Run, mut values: BTreeMa
     }
     let (run, mut renamed) = (hex::encode(disco_pki::random_bytes::<8>()), BTreeMap::new());
     let files = spec.container.iter_mut().flat_map(|container| container.files.values_mut());
-    let files = files.filter_map(|content| if let Content::Secret(name) = content { Some(name) } else { None });
+    let files = files.filter_map(|content| if let TextOrSecret::Secret(name) = content { Some(name) } else { None });
     let others =
         spec.env_secrets.iter_mut().flat_map(BTreeMap::values_mut).chain(spec.command_secrets.iter_mut().flat_map(BTreeMap::values_mut));
     for name in files.chain(others) {
@@ -148,7 +148,7 @@ fn change(spec: &mut ServiceSpec, Run { changes, .. }: &Run, mut values: BTreeMa
 async fn until_started(session: &mut ClusterSession, name: &str, cannot: &str) -> Result<(), Failure> {
     let (progress, mut told) = (Progress::new(session.out), String::new());
     let mut watch = StatusWatch::default();
-    let meter = Meter::default();
+    let meter = ProgressBar::default();
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(cannot))?;
         let Some(service) = status.services.iter().find(|service| service.name == name) else {

@@ -12,7 +12,7 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::{base::spelling::nearest, refusal::Reason, services::service::single_of};
+use disco_model::{base::spelling::nearest, refusal::RefusalReason, services::service::single_of};
 use proto::v1::{self, write_request};
 
 pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exit, Failure> {
@@ -162,7 +162,7 @@ async fn known(session: &mut ClusterSession, name: &str, cannot: &str) -> Result
 pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Service, Failure> {
     services.iter().find(|s| s.name == name).ok_or_else(|| {
         let failure = Failure::negative(format!("there is no service `{}`", crate::terminal::text::plain(name)))
-            .not_found(Some(Reason::NoService { service: name.into() }));
+            .not_found(Some(RefusalReason::NoService { service: name.into() }));
         match nearest(name, services.iter().map(|s| s.name.clone())) {
             Some(near) => failure.hint(format!("did you mean `{near}`?")),
             None => failure.hint("`disco service ls` lists them"),
@@ -183,7 +183,7 @@ mod tests {
         {
             let expected = Failure::negative(format!("there is no service `{wanted}`"))
                 .hint(hint)
-                .not_found(Some(Reason::NoService { service: wanted.into() }));
+                .not_found(Some(RefusalReason::NoService { service: wanted.into() }));
             assert_eq!(find(&services, wanted), Err(expected));
         }
     }

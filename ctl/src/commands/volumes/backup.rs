@@ -8,14 +8,14 @@ use crate::{
     render::volumes::{self, ListedCopy, keeper_of},
     terminal::{
         message::{Exit, Failure},
-        meter::Meter,
+        meter::ProgressBar,
         out::now_ms,
         progress::Progress,
         prompt::ask,
         text::{age, size},
     },
 };
-use disco_model::{refusal::Reason, volumes::copies::LATEST};
+use disco_model::{refusal::RefusalReason, volumes::copies::LATEST};
 use proto::v1::{self, write_request::Op};
 
 /// Copies the volume to another node, or to the project's bucket. `accept`: it may have lost most of its data.
@@ -46,7 +46,7 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let (mut watch, progress, mut told) = (StatusWatch::default(), Progress::new(session.out), false);
     let mut waits_for = None;
-    let meter = Meter::default();
+    let meter = ProgressBar::default();
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
         let volume = status.volumes.iter().find(|volume| volume.name == full);
@@ -92,7 +92,7 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
 }
 
 /// The node and the name for the restored volume.
-pub struct Target<'a> {
+pub struct RestoreTarget<'a> {
     pub to: Option<&'a str>,
     pub name: Option<&'a str>,
     /// Use the last copy made at or before this time. `None`: use the newest copy.
@@ -102,14 +102,14 @@ pub struct Target<'a> {
     pub yes: bool,
 }
 
-impl Target<'_> {
+impl RestoreTarget<'_> {
     pub fn names_copy(&self) -> bool {
         self.at_ms.is_some() || self.snapshot.is_some()
     }
 }
 
 /// Chooses the copy to restore. The flag says that it must be this one; otherwise the cluster goes back from it to a sound one.
-fn choose<'a>(volume: &'a v1::Volume, status: &v1::Status, target: &Target, what: &str) -> Result<(ListedCopy<'a>, bool), Failure> {
+fn choose<'a>(volume: &'a v1::Volume, status: &v1::Status, target: &RestoreTarget, what: &str) -> Result<(ListedCopy<'a>, bool), Failure> {
     let all = volumes::copies(volume);
     let oldest_ms = all.first().map(|oldest| oldest.at_ms).ok_or_else(|| {
         Failure::negative(what).because("it has no copies").hint(format!("`disco volume backup {}` makes one", volume.name))
@@ -142,7 +142,12 @@ fn choose<'a>(volume: &'a v1::Volume, status: &v1::Status, target: &Target, what
 }
 
 /// Creates a volume from a copy. Unless `target` gives a different name, the new volume replaces the existing one.
-pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &v1::Status, target: Target<'_>) -> Result<Exit, Failure> {
+pub async fn restore(
+    mut session: ClusterSession,
+    volume: &v1::Volume,
+    status: &v1::Status,
+    target: RestoreTarget<'_>,
+) -> Result<Exit, Failure> {
     let what = format!("cannot restore volume `{}` from a copy", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
     let (copy, is_chosen) = choose(volume, status, &target, &what)?;
@@ -185,7 +190,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     let progress = Progress::new(session.out);
     progress.line(format!("{} gets the copy of {} from {}", node.name, volume.name, keeper_of(copies, status)));
     let mut watch = StatusWatch::default();
-    let meter = Meter::default();
+    let meter = ProgressBar::default();
     let (repository, newest_number) = (copies.repository, copies.repository.max(volume.number));
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
@@ -234,7 +239,7 @@ pub fn node_named<'a>(status: &'a v1::Status, name: &str) -> Result<&'a v1::Node
     let found = status.nodes.iter().find(|node| node.name == name || node.id == name);
     found.ok_or_else(|| {
         Failure::negative(format!("there is no node `{name}`"))
-            .not_found(Some(Reason::NoNode { node: name.into() }))
+            .not_found(Some(RefusalReason::NoNode { node: name.into() }))
             .hint("`disco node ls` lists them")
     })
 }

@@ -8,7 +8,7 @@ use crate::{
     render::volumes,
     terminal::{
         message::{Exit, Failure, ProgramError},
-        meter::Meter,
+        meter::ProgressBar,
         text::size,
     },
 };
@@ -54,7 +54,7 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
         v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into(), ..Default::default() };
     let (pieces, sent) = async_channel::bounded(AHEAD);
     let mut replies = session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
-    let (meter, done) = (Meter::default(), Arc::new(AtomicU64::new(0)));
+    let (meter, done) = (ProgressBar::default(), Arc::new(AtomicU64::new(0)));
     let (mut packer, mut packing) = (Some((packer, pieces)), None);
     let data = loop {
         let reply = async { Some(replies.message().await) };

@@ -1,7 +1,7 @@
 //! `disco volume ls | inspect | rm | restore | move | rename`: folders with data, each on one node. To "give up" a volume means to remove it from
 //! the cluster. Its node keeps the data for a time (normally 7 days), so that the user can bring the volume back.
 
-use super::{backup, backup::Target, import};
+use super::{backup, backup::RestoreTarget, import};
 use crate::{
     args::table::VolumeCommand,
     cluster::{client::CallError, status_watch::StatusWatch},
@@ -9,14 +9,14 @@ use crate::{
     render::{json, services::name_of, volumes as screen},
     terminal::{
         message::{Exit, Failure},
-        meter::Meter,
+        meter::ProgressBar,
         out::now_ms,
         progress::Progress,
         prompt::ask,
         text::age,
     },
 };
-use disco_model::{base::spelling::nearest, projects::project::Project, refusal::Reason};
+use disco_model::{base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason};
 use proto::v1::{self, volume_output::Output, write_request};
 use std::path::Path;
 
@@ -36,8 +36,12 @@ pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit
         VolumeCommand::Password { name } => password(session, &name).await,
         VolumeCommand::Restore { name, to, new_name, at, snapshot, yes } => {
             let at_ms = at.map(|at| at.at_ms(now_ms()));
-            restore(session, &name, Target { to: to.as_deref(), name: new_name.as_deref(), at_ms, snapshot: snapshot.as_deref(), yes })
-                .await
+            restore(
+                session,
+                &name,
+                RestoreTarget { to: to.as_deref(), name: new_name.as_deref(), at_ms, snapshot: snapshot.as_deref(), yes },
+            )
+            .await
         }
     }
 }
@@ -204,7 +208,7 @@ async fn delete(mut session: ClusterSession, volume: &v1::Volume, status: &v1::S
 }
 
 /// Brings back a volume that was given up, or else restores a volume from a copy.
-async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) -> Result<Exit, Failure> {
+async fn restore(mut session: ClusterSession, name: &str, target: RestoreTarget<'_>) -> Result<Exit, Failure> {
     let what = format!("cannot bring volume `{name}` back");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
@@ -340,7 +344,7 @@ pub(in crate::commands) async fn move_to(
     let op = write_request::Op::VolumeMove(v1::VolumeMove { name: name.into(), node: to.id.clone() });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let (mut watch, progress, mut told) = (StatusWatch::default(), Progress::new(session.out), String::new());
-    let meter = Meter::default().unless(session.out.json);
+    let meter = ProgressBar::default().unless(session.out.json);
     loop {
         let status = watch.next(&mut session.client).await;
         let status =
@@ -369,7 +373,8 @@ pub(in crate::commands) async fn move_to(
 }
 
 fn unknown(status: &v1::Status, name: &str) -> Failure {
-    let failure = Failure::negative(format!("there is no volume `{name}`")).not_found(Some(Reason::NoVolume { volume: name.into() }));
+    let failure =
+        Failure::negative(format!("there is no volume `{name}`")).not_found(Some(RefusalReason::NoVolume { volume: name.into() }));
     if status.left_copies.iter().any(|left| left.name == name) {
         return failure.hint(format!("`disco volume restore {name}` brings it back, and `disco volume forget {name}` deletes its copies"));
     }
@@ -383,19 +388,19 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
 
 /// Finds a volume by the short name that this project uses for it, or by its full name. A short name never matches another project's
 /// volume, because otherwise a command could delete the wrong data. For a bind-mounted folder, the name is its absolute path.
-fn find<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
+fn find<'a>(volumes: &'a [v1::Volume], project: &ProjectName, name: &str) -> Option<&'a v1::Volume> {
     let full = project.volume_name(name);
     volumes.iter().find(|volume| volume.name == full)
 }
 
 /// Finds the copies of a name. Those of a removed volume come without a node. `NAME.NUMBER` means the copies of `NAME`.
-fn with_copies<'a>(status: &'a v1::Status, project: &Project, name: &str) -> Result<&'a v1::Volume, Failure> {
+fn with_copies<'a>(status: &'a v1::Status, project: &ProjectName, name: &str) -> Result<&'a v1::Volume, Failure> {
     let full = find_given_up(&status.given_up_volumes, project, name).map_or_else(|| project.volume_name(name), |old| old.name.clone());
     status.volumes.iter().chain(&status.left_copies).find(|volume| volume.name == full).ok_or_else(|| unknown(status, name))
 }
 
 /// Finds a given-up volume by `NAME.NUMBER`. Without a number, finds the most recently given-up volume of that name.
-fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
+fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &ProjectName, name: &str) -> Option<&'a v1::Volume> {
     let (name, number) = match name.rsplit_once('.') {
         Some((name, number)) => (name, Some(number.parse::<u64>().ok()?)),
         None => (name, None),
@@ -420,10 +425,10 @@ mod tests {
     #[test]
     fn a_volume_of_another_project_needs_its_full_name() {
         let volumes = ["/mnt/photos", "data", "logs", "shop/data"].map(|name| v1::Volume { name: name.into(), ..Default::default() });
-        let shop = Project::of("shop/web");
+        let shop = ProjectName::of("shop/web");
         let cases = [
-            (&Project::FIRST, "data", Some("data")),
-            (&Project::FIRST, "shop/data", Some("shop/data")),
+            (&ProjectName::FIRST, "data", Some("data")),
+            (&ProjectName::FIRST, "shop/data", Some("shop/data")),
             (&shop, "data", Some("shop/data")),
             (&shop, "logs", None),
             (&shop, "/mnt/photos", Some("/mnt/photos")),
@@ -453,8 +458,8 @@ mod tests {
             ("data.9", None),
             ("logs", None),
         ] {
-            assert_eq!(find_given_up(&volumes, &Project::FIRST, name).map(|volume| volume.number), expected, "{name}");
+            assert_eq!(find_given_up(&volumes, &ProjectName::FIRST, name).map(|volume| volume.number), expected, "{name}");
         }
-        assert_eq!(find_given_up(&volumes, &Project::of("shop/web"), "data").map(|volume| volume.number), Some(6));
+        assert_eq!(find_given_up(&volumes, &ProjectName::of("shop/web"), "data").map(|volume| volume.number), Some(6));
     }
 }

@@ -3,9 +3,9 @@
 use super::Service;
 use crate::compose::{
     load::plain_path,
-    yaml::{Entry, Node, Place, Text, Value},
+    yaml::{Entry, FilePosition, Node, Text, Value},
 };
-use disco_script::Build;
+use disco_script::BuildSpec;
 use serde_json::{Map as Options, Value as Json, json};
 use std::path::Path;
 
@@ -39,7 +39,7 @@ pub fn read(service: &mut Service, node: &Node) -> Result<(), String> {
         _ => build["context"] = json!(place_of(service, &node.string()?, &node.place)?),
     }
     let build = if build.len() == 1 { build["context"].take() } else { build.into() };
-    Build::read(&build).map_err(|error| node.place.error(error.to_string()))?;
+    BuildSpec::read(&build).map_err(|error| node.place.error(error.to_string()))?;
     service.set("build", build);
     Ok(())
 }
@@ -82,7 +82,7 @@ fn option(service: &mut Service, Entry { name, place, value }: &Entry) -> Result
             Some(("contexts", all.into()))
         }
         "ssh" => {
-            let agent = |name: String, path: Option<Text>, place: &Place| match path.filter(|path| !path.text.is_empty()) {
+            let agent = |name: String, path: Option<Text>, place: &FilePosition| match path.filter(|path| !path.text.is_empty()) {
                 Some(path) => Ok(format!("{name}={}", place_of(service, &path.text, place)?)),
                 None => Ok(name),
             };
@@ -111,8 +111,8 @@ fn option(service: &mut Service, Entry { name, place, value }: &Entry) -> Result
 }
 
 /// An address as it is, or a path from the project folder. Unlike a mount, it may lead out of that folder: nothing of it is sent.
-fn place_of(service: &Service, given: &str, place: &Place) -> Result<String, String> {
-    if Build::is_address(given) {
+fn place_of(service: &Service, given: &str, place: &FilePosition) -> Result<String, String> {
+    if BuildSpec::is_address(given) {
         return Ok(given.to_owned());
     }
     // Compose, too, takes this for a repository.

@@ -1,7 +1,7 @@
 //! Checks a declaration with the cluster's own code, so that the error names the line in the Compose file and not one in cluster.js.
 
 use super::{Service, full_name};
-use crate::compose::yaml::{Place, Value};
+use crate::compose::yaml::{FilePosition, Value};
 use disco_model::base::limits::SECRET_BYTES_MAX;
 use disco_script::read_service;
 use serde_json::{Value as Json, json};
@@ -75,7 +75,7 @@ pub fn order(services: &[Service]) -> Result<(), String> {
     Err(place(first, "after").error(format!("these services would wait for each other for ever: {0} -> {others}{0}", first.name)))
 }
 
-fn place<'a>(service: &Service<'a>, option: &str) -> &'a Place {
+fn place<'a>(service: &Service<'a>, option: &str) -> &'a FilePosition {
     if let Some(Value::Map(own)) = service.get("x-disco").map(|node| &node.value)
         && let Some(entry) = own.0.iter().find(|entry| entry.name == option)
     {

@@ -1,7 +1,7 @@
 //! `logging`: Docker's driver `syslog` becomes the option `logs`. What cannot be carried over is a warning, because the service still works.
 
 use super::{Service, entries, is_empty};
-use disco_model::services::log_drain::{FACILITIES, Receiver, is_tag};
+use disco_model::services::log_drain::{FACILITIES, LogReceiver, is_tag};
 use serde_json::json;
 
 pub fn read(service: &mut Service) {
@@ -55,5 +55,5 @@ fn address(given: &str) -> Option<String> {
         "tcp" | "udp" | "unix" => format!("syslog+{given}"),
         _ => return None,
     };
-    Receiver::parse(&to).is_some().then_some(to)
+    LogReceiver::parse(&to).is_some().then_some(to)
 }

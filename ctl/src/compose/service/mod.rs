@@ -24,12 +24,12 @@ mod x_disco;
 use super::{
     files::Files,
     load::plain_path,
-    notes::Notes,
+    notes::Warnings,
     secrets::Secrets,
     side_services::NO_DOCKER,
     traefik::Traefik,
     variables::Variables,
-    yaml::{Entry, Map, Node, Place, Value},
+    yaml::{Entry, FilePosition, Map, Node, Value},
 };
 use disco_model::base::{limits::NAME_BYTES_MAX, spelling::nearest};
 use disco_pki::sha256;
@@ -149,7 +149,7 @@ const FIELDS: &[(&str, Effect)] = &[
 ];
 
 /// What all services of a stack share.
-pub struct Shared<'a> {
+pub struct StackContext<'a> {
     /// The absolute path of the project folder.
     pub project: &'a Path,
     pub stack: &'a str,
@@ -164,18 +164,18 @@ pub struct Shared<'a> {
     pub traefik: Traefik,
     /// See `Reading::at_localhost`.
     pub at_localhost: bool,
-    /// See `Adjustments::is_on_machine`.
+    /// See `CommandOverrides::is_on_machine`.
     pub is_on_machine: bool,
-    pub notes: &'a Notes,
+    pub notes: &'a Warnings,
     pub secrets: &'a Secrets,
 }
 
 /// A service whose declaration is being built.
 pub struct Service<'a> {
-    pub shared: &'a Shared<'a>,
+    pub shared: &'a StackContext<'a>,
     /// The name inside the stack.
     pub name: &'a str,
-    pub place: &'a Place,
+    pub place: &'a FilePosition,
     fields: &'a Map,
     /// The declaration, in the form that `cluster.service` expects.
     pub options: Options<String, Json>,
@@ -208,7 +208,7 @@ pub fn description(stack: &str, service: &Entry) -> String {
 
 /// # Errors
 /// A field is invalid or refused. The message names the file and line.
-pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'a>, String> {
+pub fn declare<'a>(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Service<'a>, String> {
     let Value::Map(fields) = &entry.value.value else {
         return Err(entry.place.error(format!("the service `{}` needs fields like `image`", entry.name)));
     };
@@ -280,7 +280,7 @@ impl<'a> Service<'a> {
     }
 
     /// The place of a field, or else that of the service.
-    fn place_of(&self, field: &str) -> &'a Place {
+    fn place_of(&self, field: &str) -> &'a FilePosition {
         self.fields.0.iter().find(|entry| entry.name == field).map_or(self.place, |entry| &entry.place)
     }
 
@@ -336,7 +336,7 @@ impl<'a> Service<'a> {
     }
 
     /// Fails if the service `name` does not exist, or if none of its profiles is active.
-    fn must_run(&self, name: &str, place: &Place) -> Result<(), String> {
+    fn must_run(&self, name: &str, place: &FilePosition) -> Result<(), String> {
         if self.shared.active.contains(name) {
             return Ok(());
         }
@@ -348,7 +348,7 @@ impl<'a> Service<'a> {
     }
 
     /// An entry of one of the file's sections, like `volumes`.
-    fn defined(&self, section: &str, name: &str, place: &Place) -> Result<&'a Node, String> {
+    fn defined(&self, section: &str, name: &str, place: &FilePosition) -> Result<&'a Node, String> {
         let Some(Value::Map(all)) = self.shared.top.get(section).map(|node| &node.value) else {
             return Err(place.error(format!("`{name}` is not defined: the file has no `{section}`")));
         };
@@ -357,7 +357,7 @@ impl<'a> Service<'a> {
     }
 
     /// Replaces a `~` at the start of a path.
-    fn at_home(&self, given: &str, place: &Place) -> Result<String, String> {
+    fn at_home(&self, given: &str, place: &FilePosition) -> Result<String, String> {
         let Some(rest) = given.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) else {
             return Ok(given.to_owned());
         };
@@ -366,7 +366,7 @@ impl<'a> Service<'a> {
 
     /// Converts a path in the Compose file to the path for the declaration. In the result, `./data` is relative to the folder of
     /// cluster.js, and `/srv/data` is a path on the node.
-    fn path(&self, given: &str, place: &Place) -> Result<String, String> {
+    fn path(&self, given: &str, place: &FilePosition) -> Result<String, String> {
         let path = plain_path(&place.file.folder.join(self.at_home(given, place)?));
         match path.strip_prefix(self.shared.project) {
             Ok(inside) => Ok(format!("./{}", inside.display())),

@@ -3,7 +3,7 @@
 use super::{Service, fitting, full_name, plain_name};
 use crate::compose::{
     side_services::texts_in,
-    yaml::{Entry, Node, Place, Value},
+    yaml::{Entry, FilePosition, Node, Value},
 };
 use disco_model::{
     services::{
@@ -140,13 +140,13 @@ fn volumes_from(service: &mut Service, node: &Node) -> Result<(), String> {
 }
 
 /// An entry of the option `tmpfs`.
-fn in_memory(path: &str, options: &str, place: &Place) -> Result<String, String> {
+fn in_memory(path: &str, options: &str, place: &FilePosition) -> Result<String, String> {
     Tmpfs::parse(options).map_err(|why| place.error(format!("the tmpfs at {path}: {why}")))?;
     Ok(if options.is_empty() { path.to_owned() } else { format!("{path}:{options}") })
 }
 
 /// `TARGET`, `SOURCE:TARGET` or `SOURCE:TARGET:OPTIONS`.
-fn short(service: &Service, place: &Place, text: &str) -> Result<Mount, String> {
+fn short(service: &Service, place: &FilePosition, text: &str) -> Result<Mount, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts[..] {
         [target] => ("", target, ""),
@@ -172,7 +172,7 @@ fn short(service: &Service, place: &Place, text: &str) -> Result<Mount, String> 
     Ok(mount)
 }
 
-fn propagate(service: &Service, place: &Place, how: &str, mount: &mut Mount) {
+fn propagate(service: &Service, place: &FilePosition, how: &str, mount: &mut Mount) {
     if how.ends_with("shared") {
         service.shared.notes.warn(place, format!("`{how}` is only `rslave`: what `{}` mounts does not appear on the node", service.name));
     }
@@ -224,7 +224,7 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
 }
 
 /// Looks up a named volume in the top-level `volumes` section, and returns what it stands for.
-fn volume(service: &Service, name: &str, place: &Place) -> Result<Named, String> {
+fn volume(service: &Service, name: &str, place: &FilePosition) -> Result<Named, String> {
     let node = service.defined("volumes", name, place)?;
     let own = format!("{}-{}", service.shared.stack, plain_name(name));
     if node.is_null() {

@@ -1,7 +1,7 @@
 //! A service's networks and its host names there, or the network that it uses in their place.
 
 use super::{Service, entries, fitting, full_name, is_empty};
-use crate::compose::yaml::{Entry, Node, Place, Value};
+use crate::compose::yaml::{Entry, FilePosition, Node, Value};
 use disco_model::network::link::is_link_name;
 
 /// The network for services that do not list any networks.
@@ -79,7 +79,7 @@ fn named<'a>(service: &Service<'a>, node: &Node) -> Result<&'a Entry, String> {
 }
 
 fn join(service: &mut Service) -> Result<(), String> {
-    let listed: Vec<(&str, &Place, &[Entry])> = match service.get("networks").filter(|node| !is_empty(node)) {
+    let listed: Vec<(&str, &FilePosition, &[Entry])> = match service.get("networks").filter(|node| !is_empty(node)) {
         None => vec![(DEFAULT, service.place, &[])],
         Some(Node { value: Value::Map(map), .. }) => {
             map.0.iter().map(|entry| (&*entry.name, &entry.place, entries(&entry.value))).collect()
@@ -105,7 +105,7 @@ fn join(service: &mut Service) -> Result<(), String> {
 }
 
 /// The names of the service in a network that it joins with these options.
-fn names(service: &Service, place: &Place, options: &[Entry]) -> Result<Vec<String>, String> {
+fn names(service: &Service, place: &FilePosition, options: &[Entry]) -> Result<Vec<String>, String> {
     let (notes, mut names) = (service.shared.notes, vec![service.name.to_owned()]);
     for field in ["container_name", "hostname"] {
         names.extend(service.get(field).map(Node::string).transpose()?);
@@ -132,13 +132,13 @@ fn names(service: &Service, place: &Place, options: &[Entry]) -> Result<Vec<Stri
     Ok(kept)
 }
 
-fn network(service: &Service, name: &str, place: &Place) -> Result<Network, String> {
+fn network(service: &Service, name: &str, place: &FilePosition) -> Result<Network, String> {
     let options = match service.defined("networks", name, place) {
         Ok(node) => entries(node),
         Err(_) if name == DEFAULT => &[],
         Err(why) => return Err(why),
     };
-    let lost = |option: &str, place: &Place| {
+    let lost = |option: &str, place: &FilePosition| {
         let why = format!("`{option}` of the network `{name}` has no effect");
         service.shared.notes.warn_once(&why, place, &why);
     };

@@ -1,7 +1,7 @@
 //! The published ports of a service.
 
 use super::Service;
-use crate::compose::yaml::{Node, Place, Value};
+use crate::compose::yaml::{FilePosition, Node, Value};
 use disco_model::base::limits::PORTS_PER_SERVICE_MAX;
 use serde_json::{Value as Json, json};
 use std::{
@@ -21,7 +21,7 @@ const MULTICAST: [u16; 3] = [1900, 3702, 5353];
 
 /// One entry of `ports`.
 struct Published<'a> {
-    place: &'a Place,
+    place: &'a FilePosition,
     /// The ports inside the container.
     inside: RangeInclusive<u16>,
     /// The ports on the node. `None`: the node chooses them.
@@ -130,7 +130,7 @@ fn published(item: &Node) -> Result<Published<'_>, String> {
 }
 
 /// `[[ADDRESS:][PORT]:]PORT[/PROTOCOL]`, where each port can be a range.
-fn short<'a>(place: &'a Place, text: &str) -> Result<Published<'a>, String> {
+fn short<'a>(place: &'a FilePosition, text: &str) -> Result<Published<'a>, String> {
     let wrong = || place.error(format!("`{text}` is not a port like \"8080:80\""));
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (before, inside) = ports.rsplit_once(':').map_or((None, ports), |(before, inside)| (Some(before), inside));
@@ -167,7 +167,7 @@ fn long(node: &Node) -> Result<Published<'_>, String> {
     if *port.inside.start() == 0 { Err(node.place.error("a port needs a `target`")) } else { Ok(port) }
 }
 
-fn is_udp(place: &Place, protocol: &str) -> Result<bool, String> {
+fn is_udp(place: &FilePosition, protocol: &str) -> Result<bool, String> {
     match protocol.to_ascii_lowercase().as_str() {
         "tcp" | "" => Ok(false),
         "udp" => Ok(true),

@@ -1,8 +1,8 @@
 //! The program of a service: its command, environment, user and folder, and how it is stopped.
 
-use super::{Service, Shared};
+use super::{Service, StackContext};
 use crate::compose::load::plain_path;
-use crate::compose::yaml::{Entry, Form, Node, Text, Value};
+use crate::compose::yaml::{Entry, Node, Text, TextStyle, Value};
 use crate::compose::{budget::VALUE_BYTES, env_file::EnvFiles, fields::Pair, scalar};
 use serde_json::{Map as Options, Value as Json, json};
 use std::{collections::BTreeMap, io::ErrorKind};
@@ -53,7 +53,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 fn warn_of_numbers(service: &Service) {
     let Some(Value::Map(variables)) = service.get("environment").map(|node| &node.value) else { return };
     for Entry { name, place, value } in &variables.0 {
-        let Some(text) = value.text().ok().filter(|text| text.form == Form::Plain) else { continue };
+        let Some(text) = value.text().ok().filter(|text| text.form == TextStyle::Plain) else { continue };
         if let Some(number) = scalar::typed(&text.text).filter(Json::is_number).map(|number| scalar::printed(&number))
             && number != text.text
         {
@@ -102,7 +102,7 @@ fn read_command(service: &mut Service) -> Result<(), String> {
 
 /// The words of a command. A word with a private part is a secret.
 fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
-    let Shared { secrets, variables, .. } = service.shared;
+    let StackContext { secrets, variables, .. } = service.shared;
     let word = |(at, word): (usize, &Text)| {
         let name = format!("{}-{option}-{at}", service.name);
         // `disco` may have split the value of a variable into several words. In that case, each word needs a secret of its own.
@@ -134,7 +134,7 @@ fn signal(node: &Node) -> Result<String, String> {
 
 /// `own`: the service's `environment`, whose values the files can use.
 fn read_files(service: &Service, node: &Node, own: &[Pair], environment: &mut Options<String, Json>) -> Result<(), String> {
-    let Shared { variables, files, secrets, .. } = service.shared;
+    let StackContext { variables, files, secrets, .. } = service.shared;
     let own: BTreeMap<&str, &str> = own.iter().filter_map(|pair| Some((pair.name.as_str(), pair.value.as_ref()?.text.as_str()))).collect();
     let known = |name: &str| variables.get(name).or_else(|| own.get(name).copied()).map(str::to_owned);
     let mut env_files = EnvFiles::new(&known, files.budget);

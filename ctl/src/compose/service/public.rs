@@ -1,7 +1,7 @@
 //! How visitors reach a service: its labels for Traefik, and the port that they get.
 
 use super::{Service, full_name, ports};
-use crate::compose::traefik::{Labelled, PORT_OF_IMAGE};
+use crate::compose::traefik::{LabelledService, PORT_OF_IMAGE};
 use serde_json::{Value as Json, json};
 
 /// Call this after `ports` has been read.
@@ -14,7 +14,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     }
     let names_no_port = ["ports", "expose", "network_mode"].iter().all(|field| service.get(field).is_none())
         && labels.iter().all(|label| !label.name.to_ascii_lowercase().ends_with(".server.port"));
-    let labelled = Labelled {
+    let labelled = LabelledService {
         name: &full_name(service.shared.stack, name),
         labels: &labels,
         only_port: ports::only(service).or(names_no_port.then_some(PORT_OF_IMAGE)),

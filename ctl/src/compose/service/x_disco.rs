@@ -3,7 +3,7 @@
 use super::{Service, full_name, public};
 use crate::compose::{
     scalar,
-    yaml::{Form, Node, Value},
+    yaml::{Node, TextStyle, Value},
 };
 use serde_json::{Map as Options, Value as Json, json};
 
@@ -57,7 +57,7 @@ fn json_of(service: &Service, node: &Node, option: &str, name: &str, is_text: bo
         Value::List(items) => items.iter().enumerate().map(|(at, item)| inner(item, &at.to_string())).collect(),
         Value::Map(map) => map.0.iter().map(|entry| (entry.name.clone(), inner(&entry.value, &entry.name))).collect(),
         Value::Text(text) if PRIVATE.contains(&option) && text.is_private() => service.shared.secrets.value(text, service.name, name),
-        Value::Text(text) if is_text || TEXTS.contains(&option) || text.form == Form::Quoted => json!(text.text),
+        Value::Text(text) if is_text || TEXTS.contains(&option) || text.form == TextStyle::Quoted => json!(text.text),
         Value::Text(text) => scalar::typed(&text.text).unwrap_or_else(|| json!(text.text)),
     }
 }

@@ -1,6 +1,6 @@
 //! Files that are damaged, generated, or made to exhaust `disco`.
 
-use crate::compose::{Stack, read, read_options::Reading};
+use crate::compose::{Stack, read, read_options::ReadOptions};
 use proptest::{collection::vec, prelude::any};
 use std::{collections::BTreeMap, io, path::Path};
 use testkit::property::{check, mutated};
@@ -13,7 +13,7 @@ fn stack<T: AsRef<[u8]>>(files: &[(&str, T)]) -> Result<Stack, String> {
         let found = files.iter().find(|(name, _)| path.ends_with(name));
         found.map(|(_, bytes)| bytes.as_ref().to_vec()).ok_or_else(|| io::ErrorKind::NotFound.into())
     };
-    read(Path::new("/project"), "s.yaml", &Reading { traefik: true, ..Reading::default() }, BTreeMap::new(), &bytes)
+    read(Path::new("/project"), "s.yaml", &ReadOptions { traefik: true, ..ReadOptions::default() }, BTreeMap::new(), &bytes)
 }
 
 fn times(count: usize, text: impl Fn(usize) -> String) -> String {

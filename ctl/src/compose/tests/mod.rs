@@ -13,7 +13,7 @@
 mod hostile;
 mod stacks;
 
-use super::{Stack, read, read_options::Reading, script::one_line};
+use super::{Stack, read, read_options::ReadOptions, script::one_line};
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -79,7 +79,7 @@ impl<'a> Case<'a> {
                 .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "there is no such file"))
         };
         let attributes = files.get("attributes").into_iter().flat_map(|text| text.lines()).filter_map(|line| line.split_once('='));
-        let reading = Reading::of_attributes(&attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).collect::<Vec<_>>())?;
+        let reading = ReadOptions::of_attributes(&attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).collect::<Vec<_>>())?;
         read(Path::new("/project"), FILE, &reading, environment.collect(), &text_of)
     }
 

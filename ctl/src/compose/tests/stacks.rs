@@ -1,13 +1,13 @@
 //! Tests the Compose files in `ctl/tests/stacks/`. A comment at the top of each file describes the expected result.
 
-use crate::compose::{Stack, read, read_options::Reading, script::one_line};
+use crate::compose::{Stack, read, read_options::ReadOptions, script::one_line};
 use std::{collections::BTreeMap, fs, path::Path};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stacks");
 
 fn stack(name: &str, environment: &[(&str, &str)]) -> Result<Stack, String> {
     let environment = environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    read(Path::new(FOLDER), name, &Reading::default(), environment, &|path| fs::read(path))
+    read(Path::new(FOLDER), name, &ReadOptions::default(), environment, &|path| fs::read(path))
 }
 
 /// A service, the name of an option, and its value as JavaScript.

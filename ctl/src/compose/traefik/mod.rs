@@ -10,10 +10,10 @@ mod rule;
 
 use super::{
     fields::Pair,
-    read_options::Reading,
+    read_options::ReadOptions,
     secrets::Secrets,
     side_services::{is_traefik, texts_in},
-    yaml::{Entry, Place},
+    yaml::{Entry, FilePosition},
 };
 use disco_model::network::public::PublicName;
 use middlewares::{Middlewares, is_true};
@@ -39,12 +39,12 @@ pub struct Traefik {
 }
 
 /// The service whose labels are read.
-pub struct Labelled<'a> {
+pub struct LabelledService<'a> {
     /// In the project.
     pub name: &'a str,
     pub labels: &'a [Pair],
     pub only_port: Option<u16>,
-    pub warn: &'a dyn Fn(&Place, String),
+    pub warn: &'a dyn Fn(&FilePosition, String),
     /// See `Service::spend`.
     pub spend: &'a dyn Fn(usize) -> Result<(), String>,
 }
@@ -53,7 +53,13 @@ pub struct Labelled<'a> {
 type Chosen<'a> = (&'a PublicName, &'a Json, &'a Router<'a>);
 
 impl Traefik {
-    pub fn of(kept: &[&Entry], left_out: &[&Entry], reading: &Reading, secrets: &Secrets, full_name: &dyn Fn(&str) -> String) -> Traefik {
+    pub fn of(
+        kept: &[&Entry],
+        left_out: &[&Entry],
+        reading: &ReadOptions,
+        secrets: &Secrets,
+        full_name: &dyn Fn(&str) -> String,
+    ) -> Traefik {
         let own = left_out.iter().filter(|service| is_traefik(service));
         let settings: Vec<String> = own.flat_map(|own| texts_in(own, &["command", "environment", "ports"])).collect();
         let has = |text: &str| settings.iter().any(|setting| setting.to_ascii_lowercase().replace('_', ".").contains(text));
@@ -76,12 +82,12 @@ impl Traefik {
     }
 
     /// Whether a middleware keeps visitors from the service, or may do so.
-    pub fn protects(&self, service: &Labelled) -> Result<bool, String> {
+    pub fn protects(&self, service: &LabelledService) -> Result<bool, String> {
         Ok(self.routers(service, &by_name(service.labels))?.iter().any(|router| router.protects))
     }
 
     /// The entries of `routes`. Each has one name, and a `port` or a `redirect`.
-    pub fn routes(&self, service: &Labelled) -> Result<Vec<Json>, String> {
+    pub fn routes(&self, service: &LabelledService) -> Result<Vec<Json>, String> {
         let (labels, warn) = (by_name(service.labels), service.warn);
         if !value(&labels, "traefik.enable").map_or(!self.needs_enable, is_true) {
             return Ok(Vec::new());
@@ -109,7 +115,7 @@ impl Traefik {
         Ok(routes)
     }
 
-    fn routers<'a>(&self, service: &Labelled, labels: &'a Labels) -> Result<Vec<Router<'a>>, String> {
+    fn routers<'a>(&self, service: &LabelledService, labels: &'a Labels) -> Result<Vec<Router<'a>>, String> {
         let mut routers = Vec::new();
         for (name, place) in named(labels, "traefik.http.routers.").into_iter().take(ROUTES_MAX + 1) {
             let mut router = Router::read(labels, name, place, &self.middlewares, service.only_port);
@@ -124,7 +130,7 @@ impl Traefik {
     }
 
     /// Leaves out the hosts for which the cluster would refuse the stack. Leaving out one path could open it through a shorter one.
-    fn claim<'a>(&self, mut chosen: Vec<Chosen<'a>>, warn: &dyn Fn(&Place, String)) -> Vec<Chosen<'a>> {
+    fn claim<'a>(&self, mut chosen: Vec<Chosen<'a>>, warn: &dyn Fn(&FilePosition, String)) -> Vec<Chosen<'a>> {
         let mut taken = self.taken.borrow_mut();
         while let Some((name, place, why)) = chosen.iter().find_map(|(name, route, router)| {
             if taken.contains_key(name) {
@@ -148,7 +154,7 @@ impl Traefik {
 
 /// Traefik takes the first router that matches, and the nodes take the longest path. So a name that an earlier router includes is left
 /// out, unless only the later one is protected.
-fn choose<'a>(routers: &'a [Router<'a>], warn: &dyn Fn(&Place, String)) -> Vec<Chosen<'a>> {
+fn choose<'a>(routers: &'a [Router<'a>], warn: &dyn Fn(&FilePosition, String)) -> Vec<Chosen<'a>> {
     let mut chosen: Vec<Chosen> = Vec::new();
     for router in routers.iter().filter(|router| !router.only_redirects) {
         let told = |why: &&String| warn(router.place, format!("the route `{}` is not published: {why}", router.name));

@@ -4,7 +4,7 @@ use super::{
     middlewares::{Middlewares, is_true, list},
     rule::names_in,
 };
-use crate::compose::{fields::Pair, yaml::Place};
+use crate::compose::{fields::Pair, yaml::FilePosition};
 use disco_model::network::public::PublicName;
 use disco_script::read_service;
 use serde_json::{Value as Json, json};
@@ -17,7 +17,7 @@ const SECURE: [&str; 2] = ["websecure", "https"];
 
 pub struct Router<'a> {
     pub name: &'a str,
-    pub place: &'a Place,
+    pub place: &'a FilePosition,
     /// `None`: the rule has more than hosts and path prefixes.
     pub names: Option<Vec<PublicName>>,
     /// For each name, its entry of `routes`; or why the router cannot be published.
@@ -38,7 +38,7 @@ pub struct Router<'a> {
 
 impl<'a> Router<'a> {
     /// `only_port`: the port to use if no label names one.
-    pub fn read(labels: &Labels, name: &'a str, place: &'a Place, middlewares: &Middlewares, only_port: Option<u16>) -> Router<'a> {
+    pub fn read(labels: &Labels, name: &'a str, place: &'a FilePosition, middlewares: &Middlewares, only_port: Option<u16>) -> Router<'a> {
         let option = |option: &str| value(labels, &format!("traefik.http.routers.{name}.{option}"));
         let options = named(labels, &format!("traefik.http.routers.{name}."));
         let entry_points = option("entrypoints").unwrap_or_default().to_ascii_lowercase();
@@ -135,6 +135,6 @@ pub fn value<'a>(labels: &Labels<'a>, name: &str) -> Option<&'a str> {
 }
 
 /// The names that follow `prefix` in the labels, each with the place of one such label.
-pub fn named<'a>(labels: &'a Labels, prefix: &str) -> BTreeMap<&'a str, &'a Place> {
+pub fn named<'a>(labels: &'a Labels, prefix: &str) -> BTreeMap<&'a str, &'a FilePosition> {
     labels.iter().filter_map(|(name, label)| Some((name.strip_prefix(prefix)?.split('.').next()?, &label.place))).collect()
 }

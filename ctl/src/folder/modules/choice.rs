@@ -2,14 +2,14 @@
 
 use super::Modules;
 use crate::{compose::full_name, terminal::message::Failure};
-use disco_model::{base::spelling::nearest, projects::project::Project};
+use disco_model::{base::spelling::nearest, projects::project::ProjectName};
 use proto::v1;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
 /// What a service of a Compose file needs, by the names in the project.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
+pub struct ServiceDependencies {
     pub after: BTreeSet<String>,
     /// Those of `after` that are to end first.
     pub jobs: BTreeSet<String>,
@@ -18,11 +18,11 @@ pub struct Needs {
     pub builds: bool,
 }
 
-impl Needs {
-    pub(super) fn of(options: &Map<String, Value>, secrets: BTreeSet<String>) -> Needs {
+impl ServiceDependencies {
+    pub(super) fn of(options: &Map<String, Value>, secrets: BTreeSet<String>) -> ServiceDependencies {
         let after = || options.get("after").and_then(Value::as_object).into_iter().flatten();
         let sources = options.get("volumes_from").and_then(Value::as_array).into_iter().flatten();
-        Needs {
+        ServiceDependencies {
             after: after().map(|(name, _)| name.clone()).collect(),
             jobs: after()
                 .filter(|(_, until)| until.as_str().is_some_and(|until| until.starts_with("done")))
@@ -81,7 +81,7 @@ impl Modules {
     }
 
     /// Whether a Compose file of the folder has the service, or has had it.
-    pub fn is_of_stack(&self, project: &Project, service: &v1::Service) -> bool {
+    pub fn is_of_stack(&self, project: &ProjectName, service: &v1::Service) -> bool {
         let name = project.short_name(&service.name);
         let has_prefix = |stack: &String| name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('-'));
         self.stack_services.contains_key(&*name) || service.of_compose && self.stack_services.values().any(has_prefix)

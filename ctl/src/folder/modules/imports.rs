@@ -3,7 +3,7 @@
 //! The search misses an `import(name)` whose argument is computed at run time. Unless `disco` sends that module anyway, the import fails on
 //! the leader, with an error that names the module.
 
-use super::syntax::{Unparsed, line_of, parse};
+use super::syntax::{SyntaxError, line_of, parse};
 use boa_ast::{
     Expression, Spanned,
     declaration::{ExportDeclaration, ImportAttribute, ImportDeclaration, ImportKind, ReExportKind},
@@ -31,14 +31,14 @@ pub struct Import {
 ///
 /// # Errors
 /// The text is nested too deeply to be parsed.
-pub fn imports(source: &str) -> Result<Vec<Import>, Unparsed> {
+pub fn imports(source: &str) -> Result<Vec<Import>, SyntaxError> {
     let found = parse(source, |module, interner| {
         let mut search = Search { source, interner, found: Vec::new() };
         let ControlFlow::Continue(()) = search.visit_module(module);
         search.found
     });
     match found {
-        Err(Unparsed::Syntax(_)) => Ok(Vec::new()),
+        Err(SyntaxError::Syntax(_)) => Ok(Vec::new()),
         found => found,
     }
 }

@@ -11,14 +11,14 @@ mod syntax;
 
 use crate::{
     compose,
-    compose::{Stack, is_compose, read_options::Reading},
+    compose::{Stack, is_compose, read_options::ReadOptions},
     folder::{context::Context, guard},
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::{
     base::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX},
-    projects::{project::Project, scope, scope::Scope},
-    services::container::Agreement,
+    projects::{project::ProjectName, scope, scope::VersionScope},
+    services::container::OverwriteConsent,
     volumes::local_files::{FileList, LIST},
 };
 use disco_script::{CALLERS_ENV, is_built_in, read_file, resolve};
@@ -67,9 +67,9 @@ pub struct Modules {
     pub has_stacks: bool,
     pub stacks: Vec<Stack>,
     /// It travels with the modules.
-    pub scope: Scope,
+    pub scope: VersionScope,
     /// For each service that the Compose files start.
-    pub needs: BTreeMap<String, choice::Needs>,
+    pub needs: BTreeMap<String, choice::ServiceDependencies>,
     /// See `Stack::restarts`.
     pub restarts: bool,
     /// Maps the name of each service of the Compose files, whatever its profile, to the name of its stack.
@@ -94,7 +94,7 @@ impl Modules {
         }
     }
 
-    /// `has_traefik`: see `Adjustments::has_traefik`.
+    /// `has_traefik`: see `CommandOverrides::has_traefik`.
     fn read(context: &Context, has_traefik: bool) -> Result<Modules, Failure> {
         let given = context.call.script(&project(context).unwrap_or_default()).map_or_else(|| env::var(ENTRY_VARIABLE), Ok);
         let mut adjustments = context.call.flags.adjustments.clone();
@@ -133,7 +133,7 @@ impl Modules {
                     continue;
                 }
                 if is_compose(&name) {
-                    let reading = Reading::of_attributes(&import.attributes).map_err(refuse)?;
+                    let reading = ReadOptions::of_attributes(&import.attributes).map_err(refuse)?;
                     match readings.insert(name.clone(), reading.clone()) {
                         Some(earlier) if earlier == reading => continue,
                         Some(_) => return Err(refuse(format!("another import of {name} has other attributes, and a file is one stack"))),
@@ -144,7 +144,7 @@ impl Modules {
                     if !context.folder.join(file).exists() {
                         return Err(refuse(format!("cannot read {file}: there is no such file")));
                     }
-                    let stack = stack(context, file, &Reading { adjustments: adjustments.clone(), ..reading })?;
+                    let stack = stack(context, file, &ReadOptions { adjustments: adjustments.clone(), ..reading })?;
                     claim(&mut volumes, &stack)?;
                     modules.insert(name, found.add_stack(stack));
                 } else if !modules.contains_key(&name) {
@@ -166,8 +166,12 @@ impl Modules {
         stack.avoid_secrets(|name| self.secrets.contains_key(name));
         let text = compose::script::module(&stack);
         self.stacks.push(stack.clone());
-        self.needs
-            .extend(stack.services.iter().map(|(name, options)| (name.clone(), choice::Needs::of(options, compose::secrets_of(options)))));
+        self.needs.extend(
+            stack
+                .services
+                .iter()
+                .map(|(name, options)| (name.clone(), choice::ServiceDependencies::of(options, compose::secrets_of(options)))),
+        );
         self.scope.networks.extend(stack.shared_networks);
         self.scope.volumes.extend(stack.shared_volumes);
         self.scope.descriptions.extend(stack.descriptions);
@@ -219,7 +223,7 @@ impl Modules {
     }
 
     /// Notes in that list that the content of these paths may replace what services have written.
-    pub fn overwrite(&mut self, paths: impl IntoIterator<Item = String>, agreement: Agreement) {
+    pub fn overwrite(&mut self, paths: impl IntoIterator<Item = String>, agreement: OverwriteConsent) {
         let mut files = FileList::of(&self.texts);
         files.overwrite.extend(paths.into_iter().map(|path| (path, agreement)));
         self.name_files(&files);
@@ -247,7 +251,7 @@ impl Modules {
     }
 
     /// Builds the request that asks what these modules would change in a project.
-    pub fn request(&self, project: &Project) -> proto::v1::PlanRequest {
+    pub fn request(&self, project: &ProjectName) -> proto::v1::PlanRequest {
         let secret = |(name, value): (&String, &Vec<u8>)| proto::v1::StackSecret {
             name: name.clone(),
             stack: self.secret_owners.get(name).cloned().unwrap_or_default(),
@@ -287,7 +291,7 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
 ///
 /// # Errors
 /// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
-pub fn stack(context: &Context, name: &str, reading: &Reading) -> Result<Stack, Failure> {
+pub fn stack(context: &Context, name: &str, reading: &ReadOptions) -> Result<Stack, Failure> {
     let (mut stack, others) =
         with_files(context, name, |environment, read| compose::read(&context.folder, name, reading, environment, read))?;
     stack.outside_files = others;
@@ -297,7 +301,7 @@ pub fn stack(context: &Context, name: &str, reading: &Reading) -> Result<Stack, 
 }
 
 /// The name that the files or their variables give to the stack.
-pub fn stack_name_in(context: &Context, name: &str, reading: &Reading) -> Result<Option<String>, Failure> {
+pub fn stack_name_in(context: &Context, name: &str, reading: &ReadOptions) -> Result<Option<String>, Failure> {
     with_files(context, name, |environment, read| compose::wanted_name(&context.folder, name, reading, environment, read))
         .map(|(name, _)| name)
 }
@@ -329,10 +333,10 @@ pub fn is_imported(text: &str, name: &str) -> bool {
 }
 
 /// The Compose files that the text of cluster.js imports, and how it reads them.
-pub fn stacks_of(text: &str) -> Vec<(String, Reading)> {
+pub fn stacks_of(text: &str) -> Vec<(String, ReadOptions)> {
     let stack = |import: imports::Import| {
         let name = resolve(&import.specifier, Some(Path::new(ENTRY))).ok().filter(|name| is_compose(name))?;
-        Some((name, Reading::of_attributes(&import.attributes).ok()?))
+        Some((name, ReadOptions::of_attributes(&import.attributes).ok()?))
     };
     imports::imports(text).into_iter().flatten().filter_map(stack).collect()
 }
@@ -347,26 +351,29 @@ fn import_of(text: &str, name: &str) -> Option<imports::Import> {
 ///
 /// # Errors
 /// The name is not valid, or cluster.js exports it as something other than a plain string.
-pub fn project(context: &Context) -> Result<Project, Failure> {
+pub fn project(context: &Context) -> Result<ProjectName, Failure> {
     let rule = "a project's name has 1 to 64 letters, digits, `-` and `_`; `/` means the cluster's first project";
     if let Some(given) = &context.project {
-        return Project::parse(given).ok_or_else(|| Failure::error(format!("`{}` is not a valid project name", plain(given))).hint(rule));
+        return ProjectName::parse(given)
+            .ok_or_else(|| Failure::error(format!("`{}` is not a valid project name", plain(given))).hint(rule));
     }
     if context.call.project.is_some() || !Modules::are_there(context) {
-        return Ok(context.call.project.clone().unwrap_or(Project::FIRST));
+        return Ok(context.call.project.clone().unwrap_or(ProjectName::FIRST));
     }
     let unreadable = |why| Failure::negative(format!("cannot tell which project this folder is: {ENTRY} cannot be read")).because(why);
     let text = read_file(&context.folder, ENTRY).map_err(unreadable)?;
     let unclear = |why: String| Failure::negative("cannot tell which project this folder is").because(why).hint(rule);
     match project::exported(&text) {
-        Ok(None) => Ok(Project::FIRST),
-        Ok(Some(name)) => Project::parse(&name)
+        Ok(None) => Ok(ProjectName::FIRST),
+        Ok(Some(name)) => ProjectName::parse(&name)
             .filter(|project| project.name() == name)
             .ok_or_else(|| unclear(format!("{ENTRY} exports the project `{}`, which is not a valid name", plain(&name)))),
-        Err(project::Unclear::Unparsed(why)) => Err(Failure::negative("cannot tell which project this folder is")
+        Err(project::ProjectScanError::Unparsed(why)) => Err(Failure::negative("cannot tell which project this folder is")
             .because(format!("{ENTRY}: {why}"))
             .hint("correct the file, or name the project with `--project`")),
-        Err(project::Unclear::NotPlain(line)) => Err(unclear(format!("{ENTRY}:{line}: write it as `export const project = \"blog\";`"))),
+        Err(project::ProjectScanError::NotPlain(line)) => {
+            Err(unclear(format!("{ENTRY}:{line}: write it as `export const project = \"blog\";`")))
+        }
     }
 }
 
@@ -391,7 +398,7 @@ fn check(modules: &BTreeMap<String, String>) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalFlags;
     use std::fs;
 
     /// A folder with these files: names and texts.
@@ -402,7 +409,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let context = Context::new(&Global { dir: Some(dir.path().to_owned()), ..Global::default() }).unwrap();
+        let context = Context::new(&GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() }).unwrap();
         (dir, context)
     }
 
@@ -453,7 +460,7 @@ mod tests {
     fn no_field_reads_the_keys_and_each_names_a_file_outside() {
         let (dir, _) = folder(&[("app/keys/admin.key", "A=1"), ("shared", "{}"), ("shared.env", "A=1"), ("app/.env/python", "")]);
         let app = dir.path().join("app");
-        let context = Context::new(&Global { dir: Some(app.clone()), ..Global::default() }).unwrap();
+        let context = Context::new(&GlobalFlags { dir: Some(app.clone()), ..GlobalFlags::default() }).unwrap();
         for (link, target) in [(".disco", "keys"), ("key.js", "keys/admin.key")] {
             std::os::unix::fs::symlink(target, app.join(link)).unwrap();
         }

@@ -3,7 +3,7 @@
 //! Commands need to know the project before they contact the cluster. When the leader runs the module later, it refuses the module if the
 //! exported name differs from the name found here.
 
-use super::syntax::{Unparsed, line_of, parse};
+use super::syntax::{SyntaxError, line_of, parse};
 use boa_ast::{
     Declaration, Expression, Module, ModuleItem,
     declaration::{Binding, ExportDeclaration},
@@ -13,15 +13,15 @@ use boa_interner::Interner;
 const NAME: &str = "project";
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Unclear {
+pub enum ProjectScanError {
     /// This line exports `project` as something other than a plain string.
     NotPlain(usize),
     /// The text cannot be parsed as far as the line that seems to export `project`.
-    Unparsed(Unparsed),
+    Unparsed(SyntaxError),
 }
 
 /// The name of the project. `None`: the source text does not export one.
-pub fn exported(source: &str) -> Result<Option<String>, Unclear> {
+pub fn exported(source: &str) -> Result<Option<String>, ProjectScanError> {
     let has = |line: &str, word| line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '$').any(|other| other == word);
     let Some(first) = line_of(source, |line| line.contains(NAME)).or_else(|| source.contains(NAME).then_some(1)) else { return Ok(None) };
     let line = line_of(source, |line| has(line, "export") && has(line, NAME));
@@ -29,12 +29,12 @@ pub fn exported(source: &str) -> Result<Option<String>, Unclear> {
         (Ok(found), _) => found,
         // Commands like `disco logs` must work while a later part of the file is unfinished.
         (Err(why), Some(line)) => {
-            parse(&source.split_inclusive('\n').take(line).collect::<String>(), find).map_err(|_| Unclear::Unparsed(why))?
+            parse(&source.split_inclusive('\n').take(line).collect::<String>(), find).map_err(|_| ProjectScanError::Unparsed(why))?
         }
-        (Err(why), None) if declares(source) => return Err(Unclear::Unparsed(why)),
+        (Err(why), None) if declares(source) => return Err(ProjectScanError::Unparsed(why)),
         (Err(_), None) => None,
     };
-    found.map(|name| name.ok_or(Unclear::NotPlain(line.unwrap_or(first)))).transpose()
+    found.map(|name| name.ok_or(ProjectScanError::NotPlain(line.unwrap_or(first)))).transpose()
 }
 
 /// Whether the words `export`, `const` or the like, and `project` follow each other, in whatever lines.
@@ -84,14 +84,14 @@ mod tests {
             ("export function project() {}", Err(1)),
         ];
         for (source, expected) in table {
-            assert_eq!(exported(source), expected.map_err(Unclear::NotPlain), "{source}");
+            assert_eq!(exported(source), expected.map_err(ProjectScanError::NotPlain), "{source}");
         }
     }
 
     #[test]
     fn a_syntax_error_before_the_name_never_leads_to_another_project() {
         for source in ["let = = 1;\nexport const project = 'blog';", "export const\nproject = 'blog';\nlet = = 1;"] {
-            assert!(matches!(exported(source), Err(Unclear::Unparsed(Unparsed::Syntax(_)))), "{source}");
+            assert!(matches!(exported(source), Err(ProjectScanError::Unparsed(SyntaxError::Syntax(_)))), "{source}");
         }
     }
 }

@@ -14,7 +14,7 @@ const STACK_BYTES_A_BRACKET: usize = 256 << 10;
 const STACK_BYTES_A_SIGN: usize = 16 << 10;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unparsed {
+pub enum SyntaxError {
     #[error("SyntaxError: {0}")]
     Syntax(String),
     #[error("it is nested too deeply")]
@@ -22,15 +22,15 @@ pub enum Unparsed {
 }
 
 /// Parses `source`, and returns what `look` finds in it.
-pub fn parse<T: Send>(source: &str, look: impl Fn(&Module, &Interner) -> T + Sync) -> Result<T, Unparsed> {
+pub fn parse<T: Send>(source: &str, look: impl Fn(&Module, &Interner) -> T + Sync) -> Result<T, SyntaxError> {
     // Without a token after it, Boa takes a last `export { a }` for incomplete.
     let ended = format!("{source}\n;");
     let work = || {
         let mut interner = Interner::new();
         let module = Parser::new(Source::from_bytes(&ended)).parse_module(&Scope::new_global(), &mut interner);
-        Ok(look(&module.map_err(|error| Unparsed::Syntax(error.to_string()))?, &interner))
+        Ok(look(&module.map_err(|error| SyntaxError::Syntax(error.to_string()))?, &interner))
     };
-    let mut bytes = stack_bytes(source).ok_or(Unparsed::TooDeep)?;
+    let mut bytes = stack_bytes(source).ok_or(SyntaxError::TooDeep)?;
     thread::scope(|scope| {
         loop {
             match thread::Builder::new().stack_size(bytes).spawn_scoped(scope, work) {
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn deep_nesting_does_not_overflow_the_stack() {
         let nested = |open: &str, close: &str, depth| parse(&format!("{}a{}", open.repeat(depth), close.repeat(depth)), |_, _| ());
-        assert_eq!(nested("(", ")", DEPTH_MAX + 1), Err(Unparsed::TooDeep));
+        assert_eq!(nested("(", ")", DEPTH_MAX + 1), Err(SyntaxError::TooDeep));
         assert_eq!(nested("(", ")", DEPTH_MAX), Ok(()));
         for (open, close) in [("!", ""), ("a=", ""), ("a=>", ""), ("a+", ""), ("new ", ""), ("if(a)", ""), ("[", "]"), ("`${", "}`")] {
             assert_eq!(nested(open, close, 1_500), Ok(()), "{open}");

@@ -3,11 +3,11 @@
 //! A finding stops the bootstrap only if it is certain. What cannot be checked is a warning, because a policy that was written for an
 //! earlier release lacks the permissions for the checks.
 
-use super::{Notes, failed, notes::AwsOptions, preconditions, wish};
+use super::{AwsRecord, failed, notes::AwsOptions, preconditions, wish};
 use crate::{
     folder::context::Context,
     project::{
-        intent::{Examination, Finding, Intent},
+        intent::{Finding, PlannedSteps, PreflightReport},
         options::Options,
     },
     terminal::{message::Failure, text::plain},
@@ -30,14 +30,14 @@ pub(super) const OWN_NETWORK: &str =
 pub(super) const POLICY: &str = "docs/aws.md has the policy that the account needs";
 
 /// Runs all checks, those of this machine too. Changes nothing, neither in the folder nor at AWS.
-pub(super) async fn examine(context: &Context, options: &Options, intent: &Intent) -> Examination {
-    let mut found = Examination::default();
+pub(super) async fn examine(context: &Context, options: &Options, intent: &PlannedSteps) -> PreflightReport {
+    let mut found = PreflightReport::default();
     if !intent.wish.is_null() {
         found.findings = preconditions::foreseen(context, &wish(&intent.wish), intent.key_pair.as_ref()).await;
     }
     let Some(given) = options.of_provider::<AwsOptions>() else { return found };
-    let mut notes = Notes::default();
-    match Notes::read(context).and_then(|known| given.with_region(&known, Environment::of_process())) {
+    let mut notes = AwsRecord::default();
+    match AwsRecord::read(context).and_then(|known| given.with_region(&known, Environment::of_process())) {
         Ok(given) => notes.set(given),
         Err(failure) => {
             found.findings.push(Finding::stop("aws_settings", failure));
@@ -102,7 +102,7 @@ fn unresolved(error: ProviderError) -> Finding {
 }
 
 /// Checks permissions and quotas for the machines that `notes.parameters` describe.
-pub(super) fn may_buy(aws: &AwsProvider, notes: &Notes, intent: &Intent) -> Vec<Finding> {
+pub(super) fn may_buy(aws: &AwsProvider, notes: &AwsRecord, intent: &PlannedSteps) -> Vec<Finding> {
     let aws = aws.with_time_limit(ADVICE_MAX);
     let refusals = aws.dry_runs(&notes.parameters, notes.vpc.as_deref(), intent.has_address, notes.role.is_none());
     let mut findings: Vec<Finding> = refusals.iter().map(refused).collect();
@@ -130,7 +130,7 @@ fn refused(Refusal { action, is_exact, error }: &Refusal) -> Finding {
     }
 }
 
-fn quotas(aws: &AwsProvider, launch: &BTreeMap<String, String>, intent: &Intent) -> Result<Vec<Finding>, ProviderError> {
+fn quotas(aws: &AwsProvider, launch: &BTreeMap<String, String>, intent: &PlannedSteps) -> Result<Vec<Finding>, ProviderError> {
     let raise = |quota: &Quota| {
         let region = aws.client().region();
         format!("raise quota {} of EC2 in {region} in AWS's Service Quotas", quota.code)

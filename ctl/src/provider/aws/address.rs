@@ -1,6 +1,6 @@
 //! The steps of client.js for the cluster's public address.
 
-use super::{Notes, failed, host, provider};
+use super::{AwsRecord, failed, host, provider};
 use crate::{project::Project, terminal::message::Failure};
 use disco_model::machines::instance::parameter as shared;
 
@@ -13,9 +13,9 @@ pub fn attach_ip(project: &mut Project) -> Result<String, Failure> {
 
 fn attach(project: &mut Project) -> Result<String, Failure> {
     let aws = provider(project)?;
-    let known = Notes::read(&project.context)?.parameters.remove(shared::ADDRESS);
+    let known = AwsRecord::read(&project.context)?.parameters.remove(shared::ADDRESS);
     let address = aws.ensure_address(known.as_deref()).map_err(failed("cannot get a public address"))?;
-    Notes::change(&project.context, |notes| {
+    AwsRecord::change(&project.context, |notes| {
         notes.parameters.insert(shared::ADDRESS.into(), address.allocation.clone());
     })?;
     if address.instance.is_none() {
@@ -31,7 +31,7 @@ fn attach(project: &mut Project) -> Result<String, Failure> {
 /// `cluster.primary_ip()`: the address from `attach_ip()`, or the first machine's own address if there is none.
 pub fn primary_ip(project: &mut Project) -> Result<String, Failure> {
     let aws = provider(project)?;
-    if let Some(known) = Notes::read(&project.context)?.parameters.get(shared::ADDRESS) {
+    if let Some(known) = AwsRecord::read(&project.context)?.parameters.get(shared::ADDRESS) {
         let address = aws.ensure_address(Some(known)).map_err(failed("cannot look for the public address"))?;
         return Ok(address.ip.to_string());
     }

@@ -1,6 +1,6 @@
 //! Makes the bucket of `cluster.backups({ to: "s3" })`, opens the old one for a restore, and names what `disco destroy` keeps.
 
-use super::{failed, notes::Notes, provider};
+use super::{failed, notes::AwsRecord, provider};
 use crate::{
     folder::context::Context,
     project::Project,
@@ -14,7 +14,7 @@ use disco_provider::{AwsProvider, aws::parameter};
 pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<String>, Failure> {
     let cannot = || failed(format!("cannot set up bucket {}", plain(name)));
     let keeps_versions = aws.bucket_keeps_versions(name).map_err(cannot())?;
-    let notes = Notes::change(context, |notes| *notes.buckets.entry(name.into()).or_default() |= keeps_versions.is_none())?;
+    let notes = AwsRecord::change(context, |notes| *notes.buckets.entry(name.into()).or_default() |= keeps_versions.is_none())?;
     // The rules of a bucket that somebody else has made may protect other data.
     let mut lines = vec![match keeps_versions {
         Some(true) => format!("bucket {name} exists, and keeps its settings"),
@@ -35,7 +35,7 @@ pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<Stri
 /// Lets the new cluster read the old copies, and gives it a bucket for new ones.
 pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Failure> {
     let (aws, folders) = (provider(project)?, backup.folders_for_role());
-    if !has_own_role(&aws, &Notes::read(&project.context)?) {
+    if !has_own_role(&aws, &AwsRecord::read(&project.context)?) {
         for folder in &folders {
             project.progress.line(format!("warning: the nodes have a role of yours: let it read s3://{} (docs/aws.md)", plain(folder)));
         }
@@ -52,13 +52,13 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
 
 /// A line for each bucket that outlives the cluster. Call this while the role exists: after a takeover, only its policies name them.
 pub fn kept(project: &mut Project) -> Result<Vec<String>, Failure> {
-    let (aws, notes) = (provider(project)?, Notes::read(&project.context)?);
+    let (aws, notes) = (provider(project)?, AwsRecord::read(&project.context)?);
     let named = if notes.keeps_role || notes.taking_over { aws.permitted_buckets().unwrap_or_default() } else { Vec::new() };
-    let notes = Notes::change(&project.context, |notes| named.into_iter().for_each(|name| _ = notes.buckets.entry(name).or_default()))?;
+    let notes = AwsRecord::change(&project.context, |notes| named.into_iter().for_each(|name| _ = notes.buckets.entry(name).or_default()))?;
     let line = |name| format!("bucket {name} stays, with the copies in {}/; it costs money until you delete it in S3", aws.cluster());
     Ok(notes.buckets.keys().map(line).collect())
 }
 
-fn has_own_role(aws: &AwsProvider, notes: &Notes) -> bool {
+fn has_own_role(aws: &AwsProvider, notes: &AwsRecord) -> bool {
     notes.parameters.get(parameter::INSTANCE_PROFILE) == Some(&aws.name())
 }

@@ -1,7 +1,7 @@
 //! Compares the cluster's AWS resources with their desired state, and corrects any differences. This covers the ports that services
 //! request, the permissions for disks, and any changes that were made outside of Disco.
 
-use super::{failed, notes::Notes, of_folder};
+use super::{failed, notes::AwsRecord, of_folder};
 use crate::{folder::context::Context, project::disks::Mode, terminal::message::Failure};
 use disco_model::{network::open_port::OpenPort, projects::plan_line::PlannedChange};
 use disco_provider::{
@@ -26,18 +26,18 @@ pub fn repair(context: &Context) -> Result<Vec<String>, Failure> {
     }
     let gained = lacks(&notes);
     if !gained.is_empty() {
-        Notes::change(context, |notes| notes.pulls_images = true)?;
+        AwsRecord::change(context, |notes| notes.pulls_images = true)?;
     }
     Ok([lines(site::repair(&aws, &notes.parameters).map_err(failed(cannot))?), gained].concat())
 }
 
 /// Whether this folder decides on the rights of the nodes' role.
-pub(super) fn sets_role(notes: &Notes) -> bool {
+pub(super) fn sets_role(notes: &AwsRecord) -> bool {
     notes.role.is_none() && !notes.keeps_role && notes.parameters.contains_key(parameter::INSTANCE_PROFILE)
 }
 
 /// What the next repair adds to the role of a cluster that an earlier release has made.
-fn lacks(notes: &Notes) -> Vec<String> {
+fn lacks(notes: &AwsRecord) -> Vec<String> {
     let line = "the nodes' role lacks the right to pull the images in the account's ECR";
     Vec::from_iter((sets_role(notes) && !notes.pulls_images).then(|| line.to_owned()))
 }
@@ -90,7 +90,7 @@ pub fn disks(context: &Context, wanted: v1::WantedDisks, mode: Mode) -> Result<O
         return Ok(None);
     }
     if mode == Mode::Apply {
-        Notes::change(context, |notes| notes.had_disks = true)?;
+        AwsRecord::change(context, |notes| notes.had_disks = true)?;
         aws.set_disk_limit(gib).map_err(failed(cannot))?;
     }
     Ok(Some(planned(&PlannedChange::DiskLimitChanged { from_gib: before, to_gib: gib })))

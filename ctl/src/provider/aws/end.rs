@@ -5,7 +5,7 @@
 //! `disco` does anything. `disco` ends the machines first and deletes their security group last. Because of this order, the check also
 //! passes after an interrupted `disco destroy`: AWS still shows a machine or the security group.
 
-use super::{Notes, account::ADVICE_MAX, bucket, failed, pause, provider};
+use super::{AwsRecord, account::ADVICE_MAX, bucket, failed, pause, provider};
 use crate::{folder::context::Context, project::Project, terminal::message::Failure};
 use disco_provider::{AwsProvider, aws::parameter};
 use std::{
@@ -28,7 +28,7 @@ const EMPTY_LOOKS: u32 = 3;
 /// # Errors
 /// This folder has created resources, and AWS shows none of them. It is also an error if AWS refuses the request.
 pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
-    let notes = Notes::read(&project.context)?;
+    let notes = AwsRecord::read(&project.context)?;
     let made = notes.made();
     if notes.ended || made.is_empty() {
         return Ok(());
@@ -49,7 +49,7 @@ pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
 }
 
 /// Builds the error for the case in which all machines have ended but something else still uses the security group.
-fn still_used(notes: &Notes, strangers: &[String]) -> Failure {
+fn still_used(notes: &AwsRecord, strangers: &[String]) -> Failure {
     let group = notes.parameters.get(parameter::GROUP).map_or("of the cluster", String::as_str);
     let failure = Failure::negative(format!("all machines have ended, but security group {group} cannot be deleted"));
     match strangers {
@@ -69,18 +69,18 @@ fn still_used(notes: &Notes, strangers: &[String]) -> Failure {
 /// Whether the nodes may ever have been allowed to create disks. `disco` does not know the past of the user's own role, or of a cluster
 /// that it has taken over.
 fn may_have_disks(context: &Context, aws: &AwsProvider) -> Result<bool, Failure> {
-    let notes = Notes::read(context)?;
+    let notes = AwsRecord::read(context)?;
     if notes.had_disks || notes.role.is_some() || notes.keeps_role || notes.taking_over {
         return Ok(true);
     }
     // Another folder may have given the permissions. Store the answer for a later run, which may find no role.
     let Ok(limit) = aws.disk_limit() else { return Ok(true) };
-    Ok(Notes::change(context, |notes| notes.had_disks = limit > 0)?.had_disks)
+    Ok(AwsRecord::change(context, |notes| notes.had_disks = limit > 0)?.had_disks)
 }
 
 /// What costs money now. If AWS does not answer, this is what the folder has bought.
 pub fn billed(project: &mut Project) -> Vec<String> {
-    let notes = Notes::read(&project.context).unwrap_or_default();
+    let notes = AwsRecord::read(&project.context).unwrap_or_default();
     if notes.made().is_empty() {
         return Vec::new();
     }
@@ -97,7 +97,7 @@ pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
     let outcome = delete(project).await;
     kept.iter().for_each(|line| project.progress.line(line));
     if outcome.is_err() {
-        let (billed, is_free) = (billed(project), Notes::read(&project.context)?.ended);
+        let (billed, is_free) = (billed(project), AwsRecord::read(&project.context)?.ended);
         if !billed.is_empty() {
             project.progress.line(format!("this stays and costs money: {}", billed.join(", ")));
         } else if is_free && kept.is_empty() {
@@ -109,7 +109,7 @@ pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
 
 async fn delete(project: &mut Project) -> Result<(), Failure> {
     let aws = provider(project)?;
-    let names_role = Notes::read(&project.context)?.role.is_some();
+    let names_role = AwsRecord::read(&project.context)?.role.is_some();
     let may_have_disks = may_have_disks(&project.context, &aws)?;
     let progress = project.progress;
     let (started, mut ended, mut told, mut empty_looks) = (Instant::now(), None, BTreeSet::new(), 0);
@@ -125,7 +125,7 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
         if aws.delete_billed(&mut tell).map_err(wrong)? && aws.delete_disks(may_have_disks, &mut tell).map_err(wrong)? {
             // Store `ended` before deleting the security group. Afterwards AWS shows no resource of the cluster, so `check_is_visible`
             // would fail without this flag.
-            Notes::change(&project.context, |notes| notes.ended = true)?;
+            AwsRecord::change(&project.context, |notes| notes.ended = true)?;
             aws.delete_identities(names_role, &mut tell).map_err(wrong)?;
             // A machine that was still being launched may appear only now, and block the deletion of the group. The next iteration of the
             // loop terminates that machine.
@@ -133,7 +133,7 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
             if !is_done {
                 let strangers = aws.strangers_in_groups().map_err(wrong)?;
                 if !strangers.is_empty() || ended.get_or_insert_with(Instant::now).elapsed() > GROUP_FREE_MAX {
-                    return Err(still_used(&Notes::read(&project.context)?, &strangers));
+                    return Err(still_used(&AwsRecord::read(&project.context)?, &strangers));
                 }
             }
         }

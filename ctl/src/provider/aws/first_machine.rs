@@ -1,22 +1,22 @@
 //! Installs a node on the first machine over SSH. Port 22 is closed again afterwards.
 
-use super::{Notes, failed, host, provider};
+use super::{AwsRecord, failed, host, provider};
 use crate::{
     folder::setup,
     install::{
         error::SshError,
         machine::Machine,
-        target::{Keys, Target},
-        trust::Trust,
+        target::{Keys, SshTarget},
+        trust::HostKeySource,
     },
     project::{Project, admission},
     terminal::message::Failure,
 };
-use disco_model::machines::instance::{InstanceSeen, parameter as shared};
+use disco_model::machines::instance::{InstanceObservation, parameter as shared};
 use disco_provider::{
     AwsProvider,
     aws::{parameter, section},
-    unit::{Beginning, NodeConfig},
+    unit::{JoinMethod, NodeConfig},
 };
 use proto::v1::{self, write_request};
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub const ARCHITECTURES: [(&str, &str); 2] = [("aarch64", parameter::PROGRAM_SHA
 /// `cluster.ssh_install()`: installs a node on the first machine. That node creates the cluster. Installs nothing if this folder has a
 /// certificate.
 pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
-    let notes = Notes::read(&project.context)?;
+    let notes = AwsRecord::read(&project.context)?;
     let Some(group) = notes.parameters.get(parameter::GROUP).cloned() else {
         return Err(Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first"));
     };
@@ -43,14 +43,14 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
 
 /// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be determined, allows all addresses that
 /// are permitted to reach the nodes. Returns the addresses.
-pub fn open_silently(aws: &AwsProvider, notes: &Notes, group: &str) -> Result<Vec<String>, Failure> {
+pub fn open_silently(aws: &AwsProvider, notes: &AwsRecord, group: &str) -> Result<Vec<String>, Failure> {
     let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(aws, notes))?;
     aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
     Ok(from)
 }
 
 /// Opens port 22, and says so. Returns the addresses as text. `purpose` tells the user what happens while the port is open.
-pub fn open(project: &Project, aws: &AwsProvider, notes: &Notes, group: &str, purpose: &str) -> Result<String, Failure> {
+pub fn open(project: &Project, aws: &AwsProvider, notes: &AwsRecord, group: &str, purpose: &str) -> Result<String, Failure> {
     let from = open_silently(aws, notes, group)?.join(", ");
     project.progress.line(format!("port 22 is open to {from} while {purpose}"));
     Ok(from)
@@ -72,7 +72,7 @@ fn close(project: &mut Project, group: &str) -> Result<(), Failure> {
 /// Closes port 22 after an interrupted installation. `ssh_install()` would close it, but client.js does not call that function again if the
 /// cluster is healthy by then.
 pub fn close_after_cut(project: &mut Project) -> Result<(), Failure> {
-    let group = Notes::read(&project.context)?.parameters.get(parameter::GROUP).cloned();
+    let group = AwsRecord::read(&project.context)?.parameters.get(parameter::GROUP).cloned();
     let Some(group) = group.filter(|_| project.settled.as_ref().is_some_and(|site| site.journal.is_unfinished(STEP))) else {
         return Ok(());
     };
@@ -83,7 +83,7 @@ pub fn close_after_cut(project: &mut Project) -> Result<(), Failure> {
 
 async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let aws = provider(project)?;
-    let notes = Notes::read(&project.context)?;
+    let notes = AwsRecord::read(&project.context)?;
     let first = first_instance(project, &notes)?;
     let from = open(project, &aws, &notes, group, "the first node is installed")?;
     let address = reached(&aws, &notes, &first)?;
@@ -118,7 +118,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
         address: &first.address,
         cluster: id,
         cluster_name: &name,
-        beginning: Beginning::Originate,
+        beginning: JoinMethod::Originate,
         provider: section(&notes.region, notes.endpoint.as_deref().unwrap_or_default()),
     };
     let labels = first.zone.as_ref().map(|zone| format!("\n[labels]\nzone = {}\n", serde_json::json!(zone))).unwrap_or_default();
@@ -131,7 +131,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     // Later launches need the digests. Store them before getting the certificate: once the folder has a certificate, a repeated bootstrap
     // skips this function.
     let digests = keep_programs(project, &machine).await?;
-    let notes = Notes::change(&project.context, |notes| notes.parameters.extend(digests))?;
+    let notes = AwsRecord::change(&project.context, |notes| notes.parameters.extend(digests))?;
     let reached = format!("{address}:{}", first.address.rsplit(':').next().unwrap_or_default());
     admission::through(project, &machine, &first.id, Some(&reached), &first.address).await?;
     let configure = v1::ConfigureRequest { launch: setup::added_to(&project.context, notes.parameters)?, ..Default::default() };
@@ -139,7 +139,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     answer.map(drop).map_err(|e| e.failure("the cluster does not accept the launch parameters"))
 }
 
-fn first_instance(project: &mut Project, notes: &Notes) -> Result<InstanceSeen, Failure> {
+fn first_instance(project: &mut Project, notes: &AwsRecord) -> Result<InstanceObservation, Failure> {
     let seen = project.seen()?;
     let first = seen.into_iter().find(|seen| Some(&seen.id) == notes.first.as_ref());
     first.ok_or_else(|| {
@@ -150,7 +150,7 @@ fn first_instance(project: &mut Project, notes: &Notes) -> Result<InstanceSeen, 
 /// The address at which `disco` reaches the first instance. While the cluster's public address is attached to that instance, the instance's
 /// own public address does not work, although EC2 may still list it. When the cluster's address moves to another instance, the first
 /// instance has its own address again.
-fn reached(aws: &AwsProvider, notes: &Notes, first: &InstanceSeen) -> Result<String, Failure> {
+fn reached(aws: &AwsProvider, notes: &AwsRecord, first: &InstanceObservation) -> Result<String, Failure> {
     if let Some(known) = notes.parameters.get(shared::ADDRESS) {
         let address = aws.ensure_address(Some(known)).map_err(failed("cannot look for the public address"))?;
         if address.instance.as_ref() == Some(&first.id) {
@@ -160,26 +160,26 @@ fn reached(aws: &AwsProvider, notes: &Notes, first: &InstanceSeen) -> Result<Str
     Ok(host(if first.public_address.is_empty() { &first.address } else { &first.public_address }).to_owned())
 }
 
-fn target(notes: &Notes, address: String) -> Target {
+fn target(notes: &AwsRecord, address: String) -> SshTarget {
     // The login user was derived from the name of the machine image (EC2 User Guide, "default user name").
     let user = notes.parameters.get(parameter::USER).cloned().unwrap_or_else(|| "ubuntu".into());
     let keys = Keys::of_this_user(notes.key.clone());
-    Target { host: host(&address).to_owned(), port: 22, user, trust: Trust::Given(notes.pinned.clone()), keys, through: None }
+    SshTarget { host: host(&address).to_owned(), port: 22, user, trust: HostKeySource::Given(notes.pinned.clone()), keys, through: None }
 }
 
 /// Replaces the initial host key with one that is generated on the machine. The initial key is in the user-data, which all programs on the
 /// machine can read. `disco` accepts both keys until the exchange is complete, because an interruption may leave either one in place.
 async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), Failure> {
-    if Notes::read(&project.context)?.host_key.is_none() {
+    if AwsRecord::read(&project.context)?.host_key.is_none() {
         return Ok(());
     }
-    let pin = |notes: &mut Notes, new: &String| {
+    let pin = |notes: &mut AwsRecord, new: &String| {
         if !notes.pinned.contains(new) {
             notes.pinned.push(new.clone());
         }
     };
-    let new = machine.exchange_host_key(|new| Notes::change(&project.context, |notes| pin(notes, new)).map(drop)).await?;
-    Notes::change(&project.context, |notes| {
+    let new = machine.exchange_host_key(|new| AwsRecord::change(&project.context, |notes| pin(notes, new)).map(drop)).await?;
+    AwsRecord::change(&project.context, |notes| {
         notes.pinned = vec![new];
         notes.host_key = None;
     })?;

@@ -13,13 +13,13 @@ use crate::{
         error::SshError,
         host_key::HostKey,
         machine::Machine,
-        target::{Keys, Target},
-        trust::Trust,
+        target::{Keys, SshTarget},
+        trust::HostKeySource,
     },
     project::reached_at,
     terminal::message::Failure,
 };
-use disco_model::machines::instance::InstanceSeen;
+use disco_model::machines::instance::InstanceObservation;
 use disco_provider::AwsProvider;
 use std::{path::PathBuf, time::Duration};
 
@@ -43,14 +43,20 @@ ask -H "X-aws-ec2-metadata-token: $token" "$at/meta-data/managed-ssh-keys/active
 pub async fn through_account(
     context: &Context,
     aws: &AwsProvider,
-    instance: &InstanceSeen,
+    instance: &InstanceObservation,
     key_pair: Option<PathBuf>,
 ) -> Result<Machine, Failure> {
     let cannot = format!("cannot log in to instance {}", instance.id);
     let user = aws.user_of(&instance.id).map_err(failed(&cannot))?;
     let address = host(&reached_at(instance.clone())).to_owned();
-    let target =
-        Target { host: address, port: 22, user: user.into(), trust: Trust::Given(Vec::new()), keys: Keys::default(), through: None };
+    let target = SshTarget {
+        host: address,
+        port: 22,
+        user: user.into(),
+        trust: HostKeySource::Given(Vec::new()),
+        keys: Keys::default(),
+        through: None,
+    };
     let host_key = match Machine::connect(target.clone(), ANSWER_MAX).await {
         Err(SshError::UnknownKey { shown, .. }) => shown,
         Err(error) => return Err(error.failure(cannot)),
@@ -71,7 +77,7 @@ pub async fn through_account(
         only_files: true,
         ..Keys::of_this_user(None)
     };
-    let machine = Machine::connect(Target { trust: Trust::Given(vec![host_key]), keys, ..target }, LOGIN_MAX).await;
+    let machine = Machine::connect(SshTarget { trust: HostKeySource::Given(vec![host_key]), keys, ..target }, LOGIN_MAX).await;
     // Ignore an error here, because the key expires after a minute.
     let _ = std::fs::remove_file(path);
     let machine = machine.map_err(|e| e.failure(&cannot))?;

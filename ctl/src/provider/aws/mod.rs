@@ -25,11 +25,11 @@ mod take_over;
 
 pub use preconditions::type_with_program;
 
-use notes::Notes;
+use notes::AwsRecord;
 
 use crate::{
     cluster::{
-        client::{Roster, TimeLimits, distinct},
+        client::{ManagerList, TimeLimits, distinct},
         node_count,
     },
     folder::{
@@ -38,23 +38,23 @@ use crate::{
         setup,
     },
     project::{
-        Project, Site,
+        Project, ProviderBackend,
         disks::Mode,
-        intent::{Examination, Intent},
+        intent::{PlannedSteps, PreflightReport},
         options::Options,
         reached_at,
     },
-    provider::{revive, revive::Again},
+    provider::{revive, revive::ReviveOptions},
     terminal::message::Failure,
 };
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{
     base::ids::ClusterId,
-    machines::instance::{InstanceSeen, InstanceState, parameter as shared},
+    machines::instance::{InstanceObservation, InstanceState, parameter as shared},
 };
 use disco_os::digest::Digest;
 use disco_provider::{
-    AwsProvider, FirstLaunch, Launched, Provider as Machines, ProviderError,
+    AwsProvider, FirstLaunch, LaunchedInstance, Provider as Machines, ProviderError,
     aws::{is_too_early, parameter, remedy, site::MachineChoice},
 };
 use proto::v1::{self, write_request};
@@ -78,18 +78,18 @@ const GIB: u64 = 1024 * 1024 * 1024;
 /// # Errors
 /// There is no cluster yet, or the region or endpoint is invalid.
 pub fn provider(project: &mut Project) -> Result<AwsProvider, Failure> {
-    let config = Notes::read(&project.context)?.config();
+    let config = AwsRecord::read(&project.context)?.config();
     let site = project.settled()?;
     let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
     AwsProvider::new(&config, id, site.cluster.name.clone()).map_err(|e| Failure::error("cannot use AWS").caused_by(&e))
 }
 
 /// Like `provider()`, but for commands that do not hold the folder's lock. `None` if this folder did not create the cluster.
-fn of_folder(context: &Context) -> Result<Option<(AwsProvider, Notes)>, Failure> {
+fn of_folder(context: &Context) -> Result<Option<(AwsProvider, AwsRecord)>, Failure> {
     let Some((cluster, id)) = context.own_cluster()?.and_then(|c| Some((c.clone(), c.cluster_id()?))) else {
         return Ok(None);
     };
-    let notes = Notes::read(context)?;
+    let notes = AwsRecord::read(context)?;
     let aws = AwsProvider::new(&notes.config(), id, cluster.name).map_err(|e| Failure::error("cannot use AWS").caused_by(&e))?;
     Ok(Some((aws, notes)))
 }
@@ -114,7 +114,7 @@ fn failed(what: impl Into<String>) -> impl FnOnce(ProviderError) -> Failure {
 pub struct Aws;
 
 #[tonic::async_trait(?Send)]
-impl Site for Aws {
+impl ProviderBackend for Aws {
     fn machines(&self, context: &Context, id: ClusterId, cluster: &ClusterFile) -> Result<Box<dyn Machines>, Failure> {
         let notes = context.file(notes::FILE);
         if !notes.exists() {
@@ -122,20 +122,20 @@ impl Site for Aws {
                 .because("disco cannot find the cluster's machines in AWS without it")
                 .hint("if an older disco was interrupted during `disco destroy`, and AWS has no resources of the cluster, remove .disco"));
         }
-        let provider = AwsProvider::new(&Notes::read(context)?.config(), id, cluster.name.clone());
+        let provider = AwsProvider::new(&AwsRecord::read(context)?.config(), id, cluster.name.clone());
         Ok(Box::new(provider.map_err(|e| Failure::error("cannot use AWS").caused_by(&e))?))
     }
 
     fn take_options(&self, context: &Context, options: &Options) -> Result<(), Failure> {
-        options.of_provider().map_or(Ok(()), |options| Notes::take(context, options))
+        options.of_provider().map_or(Ok(()), |options| AwsRecord::take(context, options))
     }
 
     /// Also checks that the credentials are those of the cluster's account, and closes port 22 if an installation was interrupted.
     /// If the credentials are wrong, the options from client.js are not stored.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
-        let (before, is_first_run) = (Notes::read(&project.context)?, project.settled.is_none());
+        let (before, is_first_run) = (AwsRecord::read(&project.context)?, project.settled.is_none());
         project.take_options(options)?;
-        if Notes::read(&project.context)?.ended {
+        if AwsRecord::read(&project.context)?.ended {
             return Err(
                 Failure::negative("`disco destroy` has terminated this cluster's machines").hint("run `disco destroy` again to finish it")
             );
@@ -154,8 +154,8 @@ impl Site for Aws {
 
     /// Nodes report their private addresses, which this machine cannot reach. So look up the public addresses instead. Ask EC2 for them,
     /// because it knows them sooner than the leader does.
-    fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &Roster) -> Result<Vec<String>, Failure> {
-        let is_manager = |seen: &InstanceSeen| {
+    fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &ManagerList) -> Result<Vec<String>, Failure> {
+        let is_manager = |seen: &InstanceObservation| {
             let node = status.nodes.iter().find(|node| node.instance.as_ref() == Some(&seen.id));
             node.is_some_and(|node| managers.ids.iter().any(|id| id.to_string() == node.id))
         };
@@ -190,7 +190,7 @@ impl Site for Aws {
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
         let hint = "an instance's console output in EC2 shows how far it has booted; \
                     if managers are lost for good, `disco recover` continues without them";
-        revive::run(project, Again { answers_within: BOOT_MAX, hint }, start_again).await
+        revive::run(project, ReviveOptions { answers_within: BOOT_MAX, hint }, start_again).await
     }
 
     async fn check_is_visible(&self, project: &mut Project) -> Result<(), Failure> {
@@ -242,7 +242,7 @@ impl Site for Aws {
     }
 
     fn price(&self, context: &Context, nodes: u32) -> Option<String> {
-        let parameters = Notes::read(context).ok()?.parameters;
+        let parameters = AwsRecord::read(context).ok()?.parameters;
         prices::sum(parameters.get(parameter::INSTANCE_TYPE)?, parameters.get(parameter::DISK)?.parse().ok()?, nodes)
     }
 
@@ -250,7 +250,7 @@ impl Site for Aws {
         Some(prices::bill(&wish(args), nodes))
     }
 
-    async fn examine(&self, context: &Context, options: &Options, intent: &Intent) -> Examination {
+    async fn examine(&self, context: &Context, options: &Options, intent: &PlannedSteps) -> PreflightReport {
         account::examine(context, options, intent).await
     }
 
@@ -259,7 +259,7 @@ impl Site for Aws {
     }
 
     fn wants_other_machines(&self, context: &Context, _: &Options, wish: &Value) -> bool {
-        Notes::read(context).is_ok_and(|notes| other_machines::differs(&notes.parameters, wish))
+        AwsRecord::read(context).is_ok_and(|notes| other_machines::differs(&notes.parameters, wish))
     }
 
     async fn change_machines(&self, project: &mut Project, _: &Options, wish: &Value) -> Result<(), Failure> {
@@ -275,10 +275,10 @@ impl Site for Aws {
     }
 
     fn launches_with(&self, context: &Context, programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
-        if !context.file(notes::FILE).exists() || Notes::read(context)?.taking_over {
+        if !context.file(notes::FILE).exists() || AwsRecord::read(context)?.taking_over {
             return Ok(None);
         }
-        let notes = Notes::change(context, |notes| {
+        let notes = AwsRecord::change(context, |notes| {
             for (arch, name) in first_machine::ARCHITECTURES {
                 if let (Some((_, sha256)), Some(digest)) = (programs.iter().find(|(of, _)| of == arch), notes.parameters.get_mut(name)) {
                     digest.clone_from(sha256);
@@ -289,7 +289,7 @@ impl Site for Aws {
     }
 }
 
-async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<(), Failure> {
+async fn start_again(project: &mut Project, round: &[InstanceObservation]) -> Result<(), Failure> {
     let_us_in(project)?;
     start(project, round).await
 }
@@ -310,7 +310,7 @@ async fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Res
     project.begin("set_key_pair")?;
     let outcome = aws.ensure_key_pair(line.trim()).map_err(failed("cannot import the key pair into EC2"));
     let name = project.end("set_key_pair", outcome, String::clone)?;
-    Notes::change(&project.context, |notes| {
+    AwsRecord::change(&project.context, |notes| {
         notes.key = Some(key);
         notes.parameters.insert(parameter::KEY_NAME.into(), name.clone());
     })?;
@@ -329,7 +329,7 @@ async fn start_instance(project: &mut Project, args: &Value) -> Result<Value, Fa
     Ok(json!({ "id": seen.id, "address": address, "private_address": private, "state": seen.state.as_str() }))
 }
 
-async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceSeen, Failure> {
+async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceObservation, Failure> {
     let time_limits = TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_secs(1) };
     if project.status(time_limits).await?.is_some() {
         return project.first_instance();
@@ -349,14 +349,14 @@ async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceSeen
     if known.as_ref() != Some(&launched.id) {
         progress.line(format!("launched instance {}", launched.id));
     }
-    Notes::change(&project.context, |notes| notes.first = Some(launched.id.clone()))?;
+    AwsRecord::change(&project.context, |notes| notes.first = Some(launched.id.clone()))?;
     until_running(project, &aws, &launched.id).await
 }
 
 const DESTROY_FIRST: &str = "run `disco destroy` to delete the cluster's other resources; then `disco bootstrap` creates a new cluster";
 
 /// Returns the existing instance with the lowest sequence number. Use this only if the cluster has launched instances before.
-fn first_left(project: &mut Project) -> Result<InstanceSeen, Failure> {
+fn first_left(project: &mut Project) -> Result<InstanceObservation, Failure> {
     let none_left = || Failure::negative("all instances of this cluster are gone").hint(DESTROY_FIRST);
     project.seen()?.into_iter().next().ok_or_else(none_left)
 }
@@ -364,7 +364,7 @@ fn first_left(project: &mut Project) -> Result<InstanceSeen, Failure> {
 /// Allows the machine that runs `disco` to connect to the nodes' port. That machine's address may have changed since the cluster was
 /// created.
 fn let_us_in(project: &mut Project) -> Result<(), Failure> {
-    let (aws, notes) = (provider(project)?, Notes::read(&project.context)?);
+    let (aws, notes) = (provider(project)?, AwsRecord::read(&project.context)?);
     let Some(group) = notes.parameters.get(parameter::GROUP) else { return Ok(()) };
     aws.open_port(group, &callers(&aws, &notes)?).map_err(failed("cannot open the nodes' port"))
 }
@@ -373,11 +373,11 @@ fn let_us_in(project: &mut Project) -> Result<(), Failure> {
 ///
 /// # Errors
 /// An instance does not run within five minutes, or AWS refuses.
-async fn start(project: &mut Project, instances: &[InstanceSeen]) -> Result<(), Failure> {
+async fn start(project: &mut Project, instances: &[InstanceObservation]) -> Result<(), Failure> {
     let aws = provider(project)?;
     // Start all instances before waiting for any of them. An instance that is still stopping cannot be started yet: `until_running` starts
     // it later.
-    for InstanceSeen { id, .. } in instances.iter().filter(|seen| seen.state == InstanceState::Stopped) {
+    for InstanceObservation { id, .. } in instances.iter().filter(|seen| seen.state == InstanceState::Stopped) {
         try_start(&aws, id)?;
     }
     for instance in instances {
@@ -398,7 +398,7 @@ fn try_start(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
 }
 
 /// Waits until an instance runs and has an address. Starts it if it is stopped, and fails if it has ended.
-async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Result<InstanceSeen, Failure> {
+async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Result<InstanceObservation, Failure> {
     let started = Instant::now();
     loop {
         let seen = project.seen()?.into_iter().find(|seen| seen.id == id);
@@ -426,9 +426,9 @@ async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Re
 
 /// Creates the security group, the role and the first machine's host key, and chooses the parameters for all launches. Stores these values,
 /// so that a repeated bootstrap reuses them.
-fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Notes, Failure> {
+fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<AwsRecord, Failure> {
     let context = project.context.clone();
-    let mut notes = Notes::read(&context)?;
+    let mut notes = AwsRecord::read(&context)?;
     let wish = wish(args);
     if notes.parameters.contains_key(parameter::IMAGE) {
         preconditions::has_program(&context, &notes.parameters)?;
@@ -463,7 +463,7 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Note
     };
     let allow = callers(aws, &notes)?;
     aws.open_port(&group, &allow).map_err(failed("cannot open the nodes' port"))?;
-    Notes::change(&context, |notes| {
+    AwsRecord::change(&context, |notes| {
         notes.parameters.insert(parameter::GROUP.into(), group);
         notes.parameters.insert(parameter::INSTANCE_PROFILE.into(), profile);
         notes.pulls_images = true;
@@ -476,7 +476,7 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Note
 }
 
 /// Names account and region, and fails if the account certainly cannot have the cluster.
-fn check_account(project: &Project, aws: &AwsProvider, notes: &Notes) -> Result<(), Failure> {
+fn check_account(project: &Project, aws: &AwsProvider, notes: &AwsRecord) -> Result<(), Failure> {
     // EC2 has already accepted the credentials, so the name of the account is only information.
     let name = account::account(aws).ok().flatten().unwrap_or_else(|| "(unknown)".into());
     project.progress.line(format!("the cluster goes to account {name}, region {}", notes.region));
@@ -505,7 +505,7 @@ fn wish(args: &Value) -> MachineChoice {
 }
 
 /// The addresses from which the nodes may be reached: those that client.js allows, or only this machine's.
-fn callers(aws: &AwsProvider, notes: &Notes) -> Result<Vec<String>, Failure> {
+fn callers(aws: &AwsProvider, notes: &AwsRecord) -> Result<Vec<String>, Failure> {
     if !notes.allow.is_empty() {
         return Ok(notes.allow.clone());
     }
@@ -517,7 +517,7 @@ fn callers(aws: &AwsProvider, notes: &Notes) -> Result<Vec<String>, Failure> {
     Ok(vec![own])
 }
 
-async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> Result<Launched, Failure> {
+async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: AwsRecord) -> Result<LaunchedInstance, Failure> {
     let started = Instant::now();
     loop {
         // `host_key` is `None` after the first login. By then the machine already exists, so this launch request just returns it.
@@ -531,7 +531,11 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> R
             // The first instance has since been terminated, and the cluster runs on the other instances.
             Err(ProviderError::Terminated { .. }) => {
                 let seen = first_left(project)?;
-                return Ok(Launched { operation: disco_provider::first_operation(aws.cluster()), id: seen.id, address: seen.address });
+                return Ok(LaunchedInstance {
+                    operation: disco_provider::first_operation(aws.cluster()),
+                    id: seen.id,
+                    address: seen.address,
+                });
             }
             Err(error) => error,
         };
@@ -544,7 +548,7 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> R
         };
         if let Some(why) = no_spot {
             project.progress.line(format!("{why} launching an on-demand instance"));
-            notes = Notes::change(&project.context, |notes| notes.first_on_demand = true)?;
+            notes = AwsRecord::change(&project.context, |notes| notes.first_on_demand = true)?;
             continue;
         }
         if !is_too_early(&error) || started.elapsed() > UNKNOWN_MAX {
@@ -556,7 +560,7 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> R
 
 /// Gives the cluster the launch parameters and the number of nodes, and waits until that many nodes are ready.
 async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
-    let launch = setup::added_to(&project.context, Notes::read(&project.context)?.parameters)?;
+    let launch = setup::added_to(&project.context, AwsRecord::read(&project.context)?.parameters)?;
     let progress = project.progress;
     let configure = proto::v1::ConfigureRequest { launch, ..options.map(Options::configure).unwrap_or_default() };
     let client = project.cluster_client()?;

@@ -38,7 +38,7 @@ impl AwsOptions {
     ///
     /// # Errors
     /// The profile does not exist, or cannot be read.
-    pub fn with_region(mut self, known: &Notes, environment: Environment) -> Result<AwsOptions, Failure> {
+    pub fn with_region(mut self, known: &AwsRecord, environment: Environment) -> Result<AwsOptions, Failure> {
         if self.region.is_empty() {
             self.region.clone_from(&known.region);
         }
@@ -54,7 +54,7 @@ impl AwsOptions {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Notes {
+pub struct AwsRecord {
     pub region: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
@@ -112,10 +112,10 @@ pub struct KeyPair {
     pub public: String,
 }
 
-impl Notes {
+impl AwsRecord {
     /// # Errors
     /// The file is damaged.
-    pub fn read(context: &Context) -> Result<Notes, Failure> {
+    pub fn read(context: &Context) -> Result<AwsRecord, Failure> {
         Ok(context.json(FILE)?.unwrap_or_default())
     }
 
@@ -124,8 +124,8 @@ impl Notes {
     }
 
     /// Changes the stored notes. Returns the new ones.
-    pub fn change(context: &Context, change: impl FnOnce(&mut Notes)) -> Result<Notes, Failure> {
-        let before = Notes::read(context)?;
+    pub fn change(context: &Context, change: impl FnOnce(&mut AwsRecord)) -> Result<AwsRecord, Failure> {
+        let before = AwsRecord::read(context)?;
         let mut notes = before.clone();
         change(&mut notes);
         if notes != before {
@@ -161,7 +161,7 @@ impl Notes {
     /// # Errors
     /// The region or network in client.js has changed (a cluster cannot move), or a file cannot be written.
     pub fn take(context: &Context, options: AwsOptions) -> Result<(), Failure> {
-        let known = Notes::read(context)?;
+        let known = AwsRecord::read(context)?;
         let options = options.with_region(&known, Environment::of_process())?;
         if !known.region.is_empty() && known.region != options.region {
             return Err(Failure::error(format!("this folder's cluster is in {}, but client.js says {}", known.region, options.region))
@@ -178,7 +178,7 @@ impl Notes {
                 "a cluster cannot change its network; write its `vpc` and `subnet` in client.js, or neither for the default network",
             ));
         }
-        Notes::change(context, |notes| notes.set(options)).map(drop)
+        AwsRecord::change(context, |notes| notes.set(options)).map(drop)
     }
 
     pub fn set(&mut self, options: AwsOptions) {
@@ -215,7 +215,7 @@ mod tests {
         ] {
             let given: AwsOptions = serde_json::from_str(options).expect("the options are valid");
             let environment = [file, ("AWS_DEFAULT_REGION", variable)].into_iter().collect();
-            let chosen = given.with_region(&Notes { region: known.into(), ..Notes::default() }, environment);
+            let chosen = given.with_region(&AwsRecord { region: known.into(), ..AwsRecord::default() }, environment);
             assert_eq!(chosen.ok().map(|options| options.region).as_deref(), expected, "{options} {known} {variable}");
         }
     }
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn the_first_machine_alone_is_on_demand_when_there_was_no_spot_capacity_for_it() {
         let old = r#"{ "region": "eu-central-1", "allow": [], "parameters": { "spot": "true" }, "pinned": [] }"#;
-        let mut notes: Notes = serde_json::from_str(old).expect("notes of an older disco are read");
+        let mut notes: AwsRecord = serde_json::from_str(old).expect("notes of an older disco are read");
         assert_eq!((notes.of_first(), notes.made().len()), (notes.parameters.clone(), 0));
         notes.first_on_demand = true;
         let first = notes.of_first();

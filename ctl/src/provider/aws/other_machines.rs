@@ -1,6 +1,6 @@
 //! Changes the type, the image or the disk of a running cluster's new machines.
 
-use super::{changes::sets_role, failed, first_machine::ARCHITECTURES, notes::Notes, provider, wish, zones};
+use super::{changes::sets_role, failed, first_machine::ARCHITECTURES, notes::AwsRecord, provider, wish, zones};
 use crate::{folder::setup, project::Project, terminal::message::Failure};
 use disco_model::machines::instance::parameter::{SPOT, ZONES};
 use disco_provider::aws::{parameter, site::MachineChoice};
@@ -22,7 +22,7 @@ pub(super) fn differs(launch: &BTreeMap<String, String>, args: &Value) -> bool {
 }
 
 pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Failure> {
-    let mut notes = Notes::read(&project.context)?;
+    let mut notes = AwsRecord::read(&project.context)?;
     if notes.taking_over || !differs(&notes.parameters, args) {
         return Ok(());
     }

@@ -6,7 +6,7 @@
 use crate::{
     folder::context::{Context, read_small},
     install::{
-        login::{self, Unusable},
+        login::{self, UnusableKey},
         target::Keys,
     },
     project::intent::Finding,
@@ -44,10 +44,10 @@ pub fn key_pair(context: &Context, private: &str, public: &str) -> Result<(PathB
 pub async fn can_log_in(private: &Path, public: &str) -> Result<(), Failure> {
     let failure = Failure::error(format!("cannot log in to new machines with the key {}", private.display()));
     login::check_pair(private, public, Keys::agent_of_environment()).await.map_err(|unusable| match unusable {
-        Unusable::CannotSign(why) => failure
+        UnusableKey::CannotSign(why) => failure
             .because(format!("your SSH agent does not have it, and disco cannot use the file ({why})"))
             .hint(format!("run `ssh-add {}`, or name another key in client.js", private.display())),
-        Unusable::OtherPublicKey => failure
+        UnusableKey::OtherPublicKey => failure
             .because("the public key in client.js belongs to another private key")
             .hint(format!("`ssh-keygen -y -f {}` prints the right public key", private.display())),
     })

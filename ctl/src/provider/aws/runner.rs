@@ -1,12 +1,12 @@
 //! Gives the runner of a machine a new program. Only root may do that, so `disco` logs in, with the rights of the AWS account. The cluster
 //! has no say in this: it names a machine, and that must be one of those that EC2 lists for the cluster.
 
-use super::{Notes, failed, first_machine, login, of_folder};
+use super::{AwsRecord, failed, first_machine, login, of_folder};
 use crate::{
     folder::{context::Context, programs::Program},
     terminal::message::Failure,
 };
-use disco_model::machines::instance::{InstanceSeen, InstanceState};
+use disco_model::machines::instance::{InstanceObservation, InstanceState};
 use disco_os::digest::Digest;
 use disco_provider::{AwsProvider, Provider as _, aws::parameter};
 use proto::v1;
@@ -30,8 +30,8 @@ pub async fn renew(context: &Context, node: &v1::Node, digest: &Digest, program:
 
 struct Opened {
     aws: AwsProvider,
-    notes: Notes,
-    instance: InstanceSeen,
+    notes: AwsRecord,
+    instance: InstanceObservation,
     group: String,
     from: Vec<String>,
 }

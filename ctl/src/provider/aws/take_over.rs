@@ -1,13 +1,13 @@
 //! Takes over a cluster on AWS after its project folder was lost. All machines keep running.
 //!
-//! `Notes::taking_over` is set when the user agrees to the takeover. It stays set until the folder has a certificate and the cluster's
+//! `AwsRecord::taking_over` is set when the user agrees to the takeover. It stays set until the folder has a certificate and the cluster's
 //! launch parameters. While it is set, `disco bootstrap` only continues the takeover, so it never launches a first machine for a cluster
 //! that exists.
 
-use super::{Notes, callers, failed, first_machine, login, provider, start};
+use super::{AwsRecord, callers, failed, first_machine, login, provider, start};
 use crate::{
     folder::context::ClusterFile,
-    project::{Project, admission, reached_at, take_over::Stranger},
+    project::{Project, admission, reached_at, take_over::ForeignCluster},
     terminal::{message::Failure, text::plain},
 };
 use disco_model::{base::ids::ClusterId, machines::instance::InstanceState};
@@ -23,7 +23,7 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 /// # Errors
 /// The user does not agree, or no manager issues a certificate.
 pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), Failure> {
-    let notes = Notes::read(&project.context)?;
+    let notes = AwsRecord::read(&project.context)?;
     if project.has_taken_over() {
         return if notes.taking_over { finish(project).await } else { Ok(()) };
     }
@@ -35,7 +35,7 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
     // If the offer fails on the first run, forget the cluster id that this run has chosen, so that the user can choose another name or
     // region.
     let cluster = offered.inspect_err(|_| drop(project.settled.take_if(|_| is_first_run)))?;
-    Notes::change(&project.context, |notes| notes.taking_over = cluster.is_some())?;
+    AwsRecord::change(&project.context, |notes| notes.taking_over = cluster.is_some())?;
     let Some(cluster) = cluster else { return Ok(()) };
     project.take_over(cluster)?;
     finish(project).await
@@ -44,7 +44,7 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
 /// The cluster that the user has agreed to take over. `None`: the account has no cluster with the name given in client.js.
 async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
     let Some(id) = find(project)? else { return Ok(None) };
-    let agreed = project.agree_to_take_over(&Stranger { id, name: None, machines: format!("machines in {region} are nodes") }).await;
+    let agreed = project.agree_to_take_over(&ForeignCluster { id, name: None, machines: format!("machines in {region} are nodes") }).await;
     let second = if project.backup.is_some() {
         "to try a restore while that cluster keeps running, use another region"
     } else {
@@ -55,7 +55,7 @@ async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile
 
 /// Refuses `disco destroy` after a failed takeover, because the user may just want to clean up the folder, not destroy the cluster.
 pub fn check_has_access(project: &mut Project) -> Result<(), Failure> {
-    if project.has_taken_over() && Notes::read(&project.context)?.taking_over && project.client()?.is_none() {
+    if project.has_taken_over() && AwsRecord::read(&project.context)?.taking_over && project.client()?.is_none() {
         return Err(Failure::negative("this folder has not finished taking the cluster over, so it will not terminate any machines")
             .hint("`disco bootstrap` continues the takeover; to abandon it, remove .disco"));
     }
@@ -86,7 +86,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
     let aws = provider(project)?;
     let group = aws.existing_group().map_err(failed("cannot take the cluster over"))?;
     // Record the group, so that `disco destroy` notices if it is run with another account's credentials.
-    let notes = Notes::change(&project.context, |notes| drop(notes.parameters.insert(parameter::GROUP.into(), group.id.clone())))?;
+    let notes = AwsRecord::change(&project.context, |notes| drop(notes.parameters.insert(parameter::GROUP.into(), group.id.clone())))?;
     aws.open_port(&group.id, &callers(&aws, &notes)?).map_err(failed("cannot open the nodes' port"))?;
     let admitted = if project.client()?.is_none() { get_certificate(project, &aws, &notes, &group.id).await } else { Ok(()) };
     first_machine::close_after(project, &group.id, admitted)?;
@@ -99,7 +99,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
             .because("the cluster runs an earlier release of Disco, or its first bootstrap did not finish")
             .hint("run `disco upgrade`, `disco bootstrap`, and `disco upgrade` again; `disco destroy` works already"));
     }
-    Notes::change(&project.context, |notes| {
+    AwsRecord::change(&project.context, |notes| {
         notes.parameters = status.launch.clone().into_iter().collect();
         // An attacker who has the lost folder may have changed the cluster's parameters. So do not take the endpoint, the region and the
         // security group from the cluster: they decide where `disco` sends credentials and which firewall rules it edits.
@@ -117,7 +117,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn get_certificate(project: &mut Project, aws: &AwsProvider, notes: &Notes, group: &str) -> Result<(), Failure> {
+async fn get_certificate(project: &mut Project, aws: &AwsProvider, notes: &AwsRecord, group: &str) -> Result<(), Failure> {
     first_machine::open(project, aws, notes, group, "this folder gets a certificate")?;
     let outcome = ask_running(project, aws).await;
     let stopped: Vec<_> = project.seen()?.into_iter().filter(|seen| seen.state != InstanceState::Running).collect();

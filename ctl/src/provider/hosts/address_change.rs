@@ -1,6 +1,6 @@
 //! Handles a host whose address has changed. If client.js lists the new address, the host's node gets that address and keeps its identity.
 
-use super::host::Visit;
+use super::host::ConnectedHost;
 use crate::{
     project::Project,
     provider::{
@@ -16,7 +16,7 @@ use proto::v1;
 ///
 /// # Errors
 /// client.js lists the machine twice.
-pub fn former_address(nodes: &[v1::Node], listed: &[Entry], visit: &Visit) -> Result<Option<String>, Failure> {
+pub fn former_address(nodes: &[v1::Node], listed: &[Entry], visit: &ConnectedHost) -> Result<Option<String>, Failure> {
     let Some(node) = ownership::known_elsewhere(nodes, &visit.entry, &visit.found) else { return Ok(None) };
     ownership::check_listed_once(listed, &visit.entry, node)?;
     Ok(Some(node.address.clone()))
@@ -24,13 +24,13 @@ pub fn former_address(nodes: &[v1::Node], listed: &[Entry], visit: &Visit) -> Re
 
 /// The fallback for `former_address` when the cluster does not answer. Returns the address in the node's own configuration, provided that
 /// client.js lists this host but does not list that address for any host. `listed`: the addresses of all listed hosts.
-pub fn unlisted_address(listed: &[String], visit: &Visit) -> Option<String> {
+pub fn unlisted_address(listed: &[String], visit: &ConnectedHost) -> Option<String> {
     visit.found.advertised.clone().filter(|address| visit.entry.listed && !listed.contains(address))
 }
 
 /// Gives the node the listed address, and restarts it. Its tasks keep running.
-pub async fn follow(project: &Project, visit: &Visit, from: &str, seeds: &[String]) -> Result<(), Failure> {
-    let Visit { entry, machine, .. } = visit;
+pub async fn follow(project: &Project, visit: &ConnectedHost, from: &str, seeds: &[String]) -> Result<(), Failure> {
+    let ConnectedHost { entry, machine, .. } = visit;
     let what = format!("cannot give the node on host {} its new address", entry.address);
     let text = machine.config().await.map_err(|e| e.failure(&what))?;
     let text = unit::moved(&text, &entry.node_address(), seeds).map_err(|e| Failure::error(&what).caused_by(&e))?;

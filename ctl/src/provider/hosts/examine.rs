@@ -2,12 +2,12 @@
 
 use super::{host::look, with_options};
 use crate::{
-    folder::{context::Context, programs::Places},
-    install::{error::SshError, machine::Machine, target::Target},
+    folder::{context::Context, programs::SearchPaths},
+    install::{error::SshError, machine::Machine, target::SshTarget},
     project::{
         Project,
-        fitness::{Facts, PROBE},
-        intent::{Finding, Intent},
+        fitness::{MachineFacts, PROBE},
+        intent::{Finding, PlannedSteps},
         options::Options,
     },
     provider::{
@@ -26,7 +26,7 @@ use std::{
 
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 
-pub(super) async fn all(context: &Context, spawner: &Spawner, options: &Options, intent: &Intent) -> Vec<Finding> {
+pub(super) async fn all(context: &Context, spawner: &Spawner, options: &Options, intent: &PlannedSteps) -> Vec<Finding> {
     let begin = || {
         let mut inventory = with_options(Inventory::read(context)?, options)?;
         if let Some((private, _)) = &intent.key_pair {
@@ -48,7 +48,7 @@ pub(super) async fn all(context: &Context, spawner: &Spawner, options: &Options,
     found
 }
 
-async fn one(target: Target, entry: Entry, places: Places, cluster: Option<ClusterId>) -> Vec<Finding> {
+async fn one(target: SshTarget, entry: Entry, places: SearchPaths, cluster: Option<ClusterId>) -> Vec<Finding> {
     let what = format!("cannot log in to host {}", entry.address);
     let visit = async {
         let machine = Machine::connect(target, Duration::ZERO).await.map_err(|error| match error {
@@ -78,10 +78,10 @@ async fn one(target: Target, entry: Entry, places: Places, cluster: Option<Clust
     found
 }
 
-async fn facts(machine: &Machine) -> Result<Facts, SshError> {
+async fn facts(machine: &Machine) -> Result<MachineFacts, SshError> {
     let before = now_ms();
     let output = machine.as_user("check the machine", PROBE).await?;
-    Ok(Facts::parse(&output, &(before..=now_ms())))
+    Ok(MachineFacts::parse(&output, &(before..=now_ms())))
 }
 
 /// Prints what a host lacks that has just got its node. The node works anyway, so a failed check is no error.

@@ -1,9 +1,9 @@
 //! Searches the hosts for existing nodes, which is necessary when this folder has no certificate. The nodes may belong to this folder's
 //! cluster, or to a cluster whose folder is lost.
 
-use super::host::{Visit, admit, cluster_of, install, touch, visit};
+use super::host::{ConnectedHost, admit, cluster_of, install, touch, visit};
 use crate::project::Project;
-use crate::project::take_over::Stranger;
+use crate::project::take_over::ForeignCluster;
 use crate::provider::inventory::Inventory;
 use crate::terminal::message::Failure;
 
@@ -15,7 +15,7 @@ use crate::terminal::message::Failure;
 pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
     let Visits { own, foreign } = look_around(project).await?;
     if !own.is_empty() {
-        for Visit { entry, .. } in &own {
+        for ConnectedHost { entry, .. } in &own {
             project
                 .progress
                 .line(format!("host {} has a node of this cluster, but this folder has no certificate for the cluster", entry.address));
@@ -25,7 +25,7 @@ pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
     let Some(stranger) = only_one(&foreign)? else { return Ok(false) };
     let cluster = project.agree_to_take_over(&stranger).await?;
     // Record these hosts before anything else, so that `disco destroy` finds them.
-    for Visit { entry, .. } in &foreign {
+    for ConnectedHost { entry, .. } in &foreign {
         touch(project, entry)?;
     }
     project.take_over(cluster)?;
@@ -36,9 +36,9 @@ pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
 
 struct Visits {
     /// Hosts with a node of this folder's cluster.
-    own: Vec<Visit>,
+    own: Vec<ConnectedHost>,
     /// Hosts with a node of another cluster.
-    foreign: Vec<Visit>,
+    foreign: Vec<ConnectedHost>,
 }
 
 /// Inspects every host that client.js lists, and every host on which this folder may have installed something.
@@ -77,11 +77,11 @@ async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
 ///
 /// # Errors
 /// The hosts belong to several clusters.
-fn only_one(foreign: &[Visit]) -> Result<Option<Stranger>, Failure> {
+fn only_one(foreign: &[ConnectedHost]) -> Result<Option<ForeignCluster>, Failure> {
     let Some(first) = foreign.first() else { return Ok(None) };
     let addresses: Vec<&str> = foreign.iter().map(|visit| visit.entry.address.as_str()).collect();
     if foreign.iter().any(|visit| visit.found.cluster != first.found.cluster) {
-        let each = |visit: &Visit| format!("{} to {}", visit.entry.address, visit.found.cluster.as_deref().unwrap_or_default());
+        let each = |visit: &ConnectedHost| format!("{} to {}", visit.entry.address, visit.found.cluster.as_deref().unwrap_or_default());
         return Err(Failure::negative("the hosts belong to different clusters")
             .because(foreign.iter().map(each).collect::<Vec<_>>().join(", "))
             .hint("list only the hosts of one cluster"));
@@ -92,15 +92,15 @@ fn only_one(foreign: &[Visit]) -> Result<Option<Stranger>, Failure> {
         [one] => format!("host {one} is a node"),
         _ => format!("hosts {} are nodes", addresses.join(", ")),
     };
-    Ok(Some(Stranger { id, name: first.found.cluster_name.clone(), machines }))
+    Ok(Some(ForeignCluster { id, name: first.found.cluster_name.clone(), machines }))
 }
 
 /// Starts these nodes, and gets a new certificate from the first node that can issue one.
 ///
 /// The nodes keep their programs, because the machine that runs `disco` may have an older release than the cluster. Only what is missing is
 /// installed.
-async fn admit_through(project: &mut Project, nodes: &[Visit]) -> Result<(), Failure> {
-    for Visit { entry, machine, found } in nodes {
+async fn admit_through(project: &mut Project, nodes: &[ConnectedHost]) -> Result<(), Failure> {
+    for ConnectedHost { entry, machine, found } in nodes {
         touch(project, entry)?;
         let started = match machine.start().await {
             Ok(true) => Ok(()),
@@ -112,7 +112,7 @@ async fn admit_through(project: &mut Project, nodes: &[Visit]) -> Result<(), Fai
         }
     }
     let mut admitted = Ok(());
-    for Visit { entry, machine, .. } in nodes {
+    for ConnectedHost { entry, machine, .. } in nodes {
         admitted = admit(project, entry, machine).await;
         if admitted.is_ok() {
             break;

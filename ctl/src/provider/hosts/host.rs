@@ -2,8 +2,8 @@
 
 use crate::{
     install::{
-        machine::{Found, Installed, Machine},
-        target::Target,
+        machine::{ExistingInstall, InstallResult, Machine},
+        target::SshTarget,
     },
     project::{Project, admission},
     provider::{
@@ -26,15 +26,21 @@ pub async fn connect(project: &Project, entry: &Entry) -> Result<Machine, Failur
     connect_to(entry, Inventory::read(&project.context)?.target(entry)?).await
 }
 
-pub async fn connect_to(entry: &Entry, target: Target) -> Result<Machine, Failure> {
+pub async fn connect_to(entry: &Entry, target: SshTarget) -> Result<Machine, Failure> {
     Machine::connect(target, Duration::ZERO).await.map_err(|e| e.failure(format!("cannot log in to host {}", entry.address)))
 }
 
-pub async fn look(machine: &Machine) -> Result<Found, Failure> {
+pub async fn look(machine: &Machine) -> Result<ExistingInstall, Failure> {
     machine.look().await.map_err(|e| e.failure("cannot find out what is installed"))
 }
 
-pub async fn install(project: &Project, entry: &Entry, machine: &Machine, found: &Found, config: Option<String>) -> Result<(), Failure> {
+pub async fn install(
+    project: &Project,
+    entry: &Entry,
+    machine: &Machine,
+    found: &ExistingInstall,
+    config: Option<String>,
+) -> Result<(), Failure> {
     touch(project, entry)?;
     let installed = machine.install(&project.context, found, config).await?;
     print_result(project, entry, machine, installed);
@@ -54,7 +60,7 @@ pub fn touch(project: &Project, entry: &Entry) -> Result<(), Failure> {
     inventory.write(&project.context)
 }
 
-pub fn print_result(project: &Project, entry: &Entry, machine: &Machine, installed: Installed) {
+pub fn print_result(project: &Project, entry: &Entry, machine: &Machine, installed: InstallResult) {
     let program = match installed.sent {
         None => "discod was installed already".to_owned(),
         Some((path, bytes)) => format!("{} sent ({:.1} MB)", path.display(), bytes as f64 / 1e6),
@@ -64,16 +70,16 @@ pub fn print_result(project: &Project, entry: &Entry, machine: &Machine, install
 }
 
 /// A host to which `disco` is connected, and what is installed there.
-pub struct Visit {
+pub struct ConnectedHost {
     pub entry: Entry,
     pub machine: Machine,
-    pub found: Found,
+    pub found: ExistingInstall,
 }
 
-pub async fn visit(entry: Entry, target: Target) -> Result<Visit, Failure> {
+pub async fn visit(entry: Entry, target: SshTarget) -> Result<ConnectedHost, Failure> {
     let machine = connect_to(&entry, target).await?;
     let found = look(&machine).await?;
-    Ok(Visit { entry, machine, found })
+    Ok(ConnectedHost { entry, machine, found })
 }
 
 /// Uninstalls the node from a host, and records that nothing is installed there. `staying` lists the nodes that remain in the cluster. If

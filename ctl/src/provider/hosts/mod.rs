@@ -19,8 +19,8 @@ use crate::{
     },
     install::ssh_config::HostConfig,
     project::{
-        Project, Site,
-        intent::{Finding, Intent},
+        Project, ProviderBackend,
+        intent::{Finding, PlannedSteps},
         options::Options,
     },
     provider::{
@@ -33,7 +33,7 @@ use disco_model::base::ids::ClusterId;
 use disco_os::digest::Digest;
 use disco_provider::{
     HostsProvider, Provider,
-    unit::{Beginning, NodeConfig, Table},
+    unit::{JoinMethod, NodeConfig, Table},
 };
 use host::{admit, cluster_of, connect, connect_to, install, look, uninstall, visit};
 use proto::{Spawner, v1};
@@ -47,7 +47,7 @@ const COME_BACK_MAX: Duration = Duration::from_secs(20);
 pub struct Hosts;
 
 #[tonic::async_trait(?Send)]
-impl Site for Hosts {
+impl ProviderBackend for Hosts {
     fn machines(&self, context: &Context, _id: ClusterId, _cluster: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
         Ok(Box::new(HostsProvider::new(Inventory::read(context)?.provider_hosts())))
     }
@@ -74,7 +74,7 @@ impl Site for Hosts {
         first_address(project)
     }
 
-    async fn examine_machines(&self, context: &Context, spawner: &Spawner, options: &Options, intent: &Intent) -> Vec<Finding> {
+    async fn examine_machines(&self, context: &Context, spawner: &Spawner, options: &Options, intent: &PlannedSteps) -> Vec<Finding> {
         examine::all(context, spawner, options, intent).await
     }
 
@@ -191,7 +191,7 @@ async fn install_first(project: &mut Project) -> Result<(), Failure> {
         address: &first.node_address(),
         cluster,
         cluster_name: &name,
-        beginning: Beginning::Originate,
+        beginning: JoinMethod::Originate,
         provider: Table::new(),
     };
     let config = found.cluster.is_none().then(|| config.text());

@@ -2,16 +2,16 @@
 
 use super::{
     address_change, examine,
-    host::{Visit, cluster_of, look, print_result, touch, uninstall, visit},
+    host::{ConnectedHost, cluster_of, look, print_result, touch, uninstall, visit},
     ssh_install,
 };
 use crate::{
     cluster::{
-        client::{CallError, Roster, mismatched},
+        client::{CallError, ManagerList, mismatched},
         node_count,
         status_watch::StatusWatch,
     },
-    install::machine::{Found, Installed, Machine},
+    install::machine::{ExistingInstall, InstallResult, Machine},
     project::{Project, admission::FIRST_NODE_MAX, options::Options},
     provider::{
         inventory::{Entry, Inventory},
@@ -20,7 +20,7 @@ use crate::{
     terminal::message::Failure,
 };
 use disco_model::cluster::node::{PORT, TaskUsers, UNREACHABLE};
-use disco_provider::unit::{Beginning, NodeConfig, Table};
+use disco_provider::unit::{JoinMethod, NodeConfig, Table};
 use proto::v1::{self, write_reply, write_request};
 use std::time::Instant;
 
@@ -156,11 +156,11 @@ struct Install {
     entry: Entry,
     machine: Machine,
     joins: bool,
-    work: smol::Task<Result<Installed, Failure>>,
+    work: smol::Task<Result<InstallResult, Failure>>,
 }
 
-async fn begin(project: &mut Project, visit: Visit) -> Result<Install, Failure> {
-    let Visit { entry, machine, found } = visit;
+async fn begin(project: &mut Project, visit: ConnectedHost) -> Result<Install, Failure> {
+    let ConnectedHost { entry, machine, found } = visit;
     let (found, config) = prepare(project, &entry, &machine, found).await?;
     touch(project, &entry)?;
     let (context, joins, host) = (project.context.clone(), config.is_some(), machine.clone());
@@ -170,7 +170,12 @@ async fn begin(project: &mut Project, visit: Visit) -> Result<Install, Failure> 
 
 /// Removes everything that prevents the installation of a new node on this host. Returns what is still installed, and the configuration
 /// with which the new node joins the cluster. The configuration is `None` if the host's node is in the cluster already.
-async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut found: Found) -> Result<(Found, Option<String>), Failure> {
+async fn prepare(
+    project: &mut Project,
+    entry: &Entry,
+    machine: &Machine,
+    mut found: ExistingInstall,
+) -> Result<(ExistingInstall, Option<String>), Failure> {
     let (cluster, name) = cluster_of(project)?;
     ownership::check_owner(entry, &found, cluster)?;
     ownership::check_user(entry, &found)?;
@@ -205,7 +210,7 @@ async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut fo
         address: &entry.node_address(),
         cluster,
         cluster_name: &name,
-        beginning: Beginning::Join { seeds: &seeds, token: &token },
+        beginning: JoinMethod::Join { seeds: &seeds, token: &token },
         provider: Table::new(),
     };
     Ok((found, Some(config.text())))
@@ -245,7 +250,7 @@ async fn nodes_at(project: &mut Project, entry: &Entry) -> Result<Vec<v1::Node>,
 ///
 /// # Errors
 /// The cluster does not answer.
-async fn is_member(project: &mut Project, entry: &Entry, found: &Found) -> Result<bool, Failure> {
+async fn is_member(project: &mut Project, entry: &Entry, found: &ExistingInstall) -> Result<bool, Failure> {
     let nodes = status(project).await?.nodes;
     let at_address = nodes.into_iter().filter(|node| ownership::is_at(entry, node));
     let (own, outdated): (Vec<_>, Vec<_>) = at_address.partition(|node| found.node.as_ref() == Some(&node.id));
@@ -259,7 +264,7 @@ async fn is_member(project: &mut Project, entry: &Entry, found: &Found) -> Resul
 }
 
 async fn seeds(project: &mut Project) -> Result<Vec<String>, Failure> {
-    let mut seeds = Roster::of(&status(project).await?).addresses;
+    let mut seeds = ManagerList::of(&status(project).await?).addresses;
     seeds.truncate(disco_model::base::limits::SEEDS_MAX);
     Ok(seeds)
 }

@@ -8,7 +8,7 @@ use crate::{
     project::options::Options,
     terminal::{message::Failure, text::plain},
 };
-use disco_model::{base::ids::ClusterId, machines::instance::InstanceSeen, network::open_port::OpenPort};
+use disco_model::{base::ids::ClusterId, machines::instance::InstanceObservation, network::open_port::OpenPort};
 use disco_provider::{
     Provider as _,
     script::{FunctionError, ScriptProvider},
@@ -36,7 +36,7 @@ pub struct ScriptOptions {
 /// The content of [`FILE`].
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Notes {
+pub struct CloudRecord {
     pub given: ScriptOptions,
     /// The text of the script.
     pub text: String,
@@ -69,14 +69,14 @@ pub struct Notes {
     pub asked: Option<Value>,
 }
 
-impl Notes {
-    pub fn read(context: &Context) -> Result<Notes, Failure> {
+impl CloudRecord {
+    pub fn read(context: &Context) -> Result<CloudRecord, Failure> {
         Ok(context.json(FILE)?.unwrap_or_default())
     }
 
     /// Changes the stored notes. Returns the new ones.
-    pub fn change(context: &Context, change: impl FnOnce(&mut Notes)) -> Result<Notes, Failure> {
-        let before = Notes::read(context)?;
+    pub fn change(context: &Context, change: impl FnOnce(&mut CloudRecord)) -> Result<CloudRecord, Failure> {
+        let before = CloudRecord::read(context)?;
         let mut notes = before.clone();
         change(&mut notes);
         if notes != before {
@@ -86,9 +86,9 @@ impl Notes {
     }
 
     /// These notes with the options of client.js, and the script as it is in the folder now.
-    pub fn with(self, context: &Context, options: &Options) -> Result<Notes, Failure> {
+    pub fn with(self, context: &Context, options: &Options) -> Result<CloudRecord, Failure> {
         let given: ScriptOptions = options.of_provider().ok_or_else(|| Failure::error("client.js has no options of a ScriptProvider"))?;
-        Ok(Notes { text: read_script(context, &given.module)?, given, ..self })
+        Ok(CloudRecord { text: read_script(context, &given.module)?, given, ..self })
     }
 
     pub fn open_ports(&self) -> impl Iterator<Item = OpenPort> {
@@ -116,7 +116,7 @@ pub struct Cloud {
 }
 
 impl Cloud {
-    pub fn new(notes: &Notes, cluster: ClusterId) -> Cloud {
+    pub fn new(notes: &CloudRecord, cluster: ClusterId) -> Cloud {
         let ScriptOptions { module, token_variable, options, .. } = notes.given.clone();
         let token = token_variable.as_ref().and_then(|name| env::var(name).ok()).unwrap_or_default().trim().to_owned();
         let unset = token_variable.filter(|_| token.is_empty());
@@ -126,9 +126,9 @@ impl Cloud {
     }
 
     /// The cloud of the cluster that this folder has made, if any.
-    pub fn of_folder(context: &Context) -> Result<Option<(Cloud, Notes)>, Failure> {
+    pub fn of_folder(context: &Context) -> Result<Option<(Cloud, CloudRecord)>, Failure> {
         let Some(id) = context.own_cluster()?.and_then(|cluster| cluster.cluster_id()) else { return Ok(None) };
-        let notes = Notes::read(context)?;
+        let notes = CloudRecord::read(context)?;
         Ok(Some((Cloud::new(&notes, id), notes)))
     }
 
@@ -137,7 +137,7 @@ impl Cloud {
         ScriptProvider::new(Box::new(move |function, args| cloud.call_plainly(function, args)), self.cluster, None)
     }
 
-    pub fn list(&self) -> Result<Vec<InstanceSeen>, Failure> {
+    pub fn list(&self) -> Result<Vec<InstanceObservation>, Failure> {
         self.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))
     }
 
@@ -174,7 +174,7 @@ impl Cloud {
     }
 
     /// The ranges that may reach the nodes: those that client.js allows, or only this machine's.
-    pub fn callers(&self, notes: &Notes) -> Result<Vec<String>, Failure> {
+    pub fn callers(&self, notes: &CloudRecord) -> Result<Vec<String>, Failure> {
         if !notes.given.allow.is_empty() || !self.has("set_firewall")? {
             return Ok(notes.given.allow.clone());
         }
@@ -184,7 +184,7 @@ impl Cloud {
     }
 
     /// Makes the firewall let in what these notes say, and nothing else.
-    pub fn set_firewall(&self, notes: &Notes) -> Result<(), Failure> {
+    pub fn set_firewall(&self, notes: &CloudRecord) -> Result<(), Failure> {
         let own = [disco_model::cluster::node::PORT].into_iter().chain(notes.has_ssh.then_some(SSH));
         let own = own.map(|port| json!({ "port": port, "protocol": "tcp", "from": notes.callers }));
         let public = notes.open_ports().map(

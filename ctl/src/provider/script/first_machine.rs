@@ -2,9 +2,9 @@
 
 use super::{
     LOOK_AGAIN, cloud,
-    cloud::{Cloud, Notes},
+    cloud::{Cloud, CloudRecord},
     hand_over,
-    offer::Offer,
+    offer::CloudOffer,
 };
 use crate::{
     cluster::client::TimeLimits,
@@ -12,8 +12,8 @@ use crate::{
         error::SshError,
         host_key::HostKey,
         machine::Machine,
-        target::{Keys, Target},
-        trust::Trust,
+        target::{Keys, SshTarget},
+        trust::HostKeySource,
     },
     project::{Project, admission, reached_at},
     terminal::{
@@ -23,12 +23,12 @@ use crate::{
 };
 use disco_model::{
     base::limits::LAUNCH_PARAMETER_BYTES_MAX,
-    machines::instance::{InstanceSeen, InstanceState},
+    machines::instance::{InstanceObservation, InstanceState},
 };
 use disco_provider::{
     FirstLaunch, ProviderError,
     script::{SETTINGS, section},
-    unit::{Beginning, NodeConfig},
+    unit::{JoinMethod, NodeConfig},
 };
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -40,7 +40,7 @@ const LISTED_MAX: Duration = Duration::from_secs(60);
 const DESTROY_FIRST: &str = "run `disco destroy` to delete what is left; then `disco bootstrap` creates a new cluster";
 
 /// `cluster.start_instance()`: sets up what the machines share, launches the first one, and waits until it has an address.
-pub async fn start(project: &mut Project, wish: &Value) -> Result<InstanceSeen, Failure> {
+pub async fn start(project: &mut Project, wish: &Value) -> Result<InstanceObservation, Failure> {
     if project.status(TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_secs(1) }).await?.is_some() {
         return project.first_instance();
     }
@@ -58,27 +58,27 @@ pub async fn start(project: &mut Project, wish: &Value) -> Result<InstanceSeen, 
     until_running(project, &id).await
 }
 
-fn launch(project: &mut Project, cloud: &Cloud, mut notes: Notes, wish: &Value) -> Result<String, Failure> {
+fn launch(project: &mut Project, cloud: &Cloud, mut notes: CloudRecord, wish: &Value) -> Result<String, Failure> {
     // Until there is a machine, client.js may choose another kind. The list also shows that `list` works before anything depends on it.
     if project.seen()?.is_empty() {
         notes.key.as_ref().ok_or_else(no_key)?;
-        notes = set_up(project, cloud, &notes, wish, Offer::ask(cloud, wish)?)?;
+        notes = set_up(project, cloud, &notes, wish, CloudOffer::ask(cloud, wish)?)?;
     }
     let user_data = notes.host_key.map(|(private, public)| HostKey { private, public }.user_data()).unwrap_or_default();
-    Notes::change(&project.context, |notes| notes.is_launching = true)?;
+    CloudRecord::change(&project.context, |notes| notes.is_launching = true)?;
     let launched = project.settled()?.provider.launch_first(&FirstLaunch { parameters: notes.parameters, user_data });
     if matches!(launched, Err(ProviderError::Refused { .. })) {
         // A refusal says nothing about an earlier launch.
-        Notes::change(&project.context, |now| now.is_launching = notes.is_launching)?;
+        CloudRecord::change(&project.context, |now| now.is_launching = notes.is_launching)?;
     }
     let id = launched.map_err(|error| Failure::error("cannot launch the first instance").caused_by(&error))?.id;
-    Notes::change(&project.context, |notes| (notes.first, notes.is_launching) = (Some(id.clone()), false))?;
+    CloudRecord::change(&project.context, |notes| (notes.first, notes.is_launching) = (Some(id.clone()), false))?;
     project.progress.line(format!("launched instance {id}"));
     Ok(id)
 }
 
 /// What decides about the kind of machines.
-pub fn asked(notes: &Notes, wish: &Value) -> Value {
+pub fn asked(notes: &CloudRecord, wish: &Value) -> Value {
     json!({ "options": notes.given.options, "instance_type": wish["instance_type"], "image": wish["image"] })
 }
 
@@ -89,7 +89,7 @@ pub fn choose_again(project: &Project, wish: &Value) -> Result<bool, Failure> {
     if notes.asked == asked || notes.key.is_none() {
         return Ok(false);
     }
-    let offer = match Offer::ask(&cloud, wish) {
+    let offer = match CloudOffer::ask(&cloud, wish) {
         // Perhaps nothing has changed, and the cluster's type is only sold out.
         Err(failure) if notes.asked.is_none() => {
             project.progress.line(format!("warning: {}", failure.in_one_line()));
@@ -99,7 +99,7 @@ pub fn choose_again(project: &Project, wish: &Value) -> Result<bool, Failure> {
     };
     let stored: Value = notes.parameters.get(SETTINGS).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
     if offer.settings.as_object().is_some_and(|fields| fields.iter().all(|(name, value)| stored[name] == *value)) {
-        return Notes::change(&project.context, |notes| notes.asked = asked).map(|_| false);
+        return CloudRecord::change(&project.context, |notes| notes.asked = asked).map(|_| false);
     }
     if !notes.parameters.contains_key(&super::program_parameter(offer.architecture())) {
         let failure = Failure::negative(format!("the cluster cannot launch machines for {}", offer.architecture()));
@@ -108,7 +108,7 @@ pub fn choose_again(project: &Project, wish: &Value) -> Result<bool, Failure> {
     set_up(project, &cloud, &notes, wish, offer).map(|_| true)
 }
 
-fn set_up(project: &Project, cloud: &Cloud, notes: &Notes, wish: &Value, offer: Offer) -> Result<Notes, Failure> {
+fn set_up(project: &Project, cloud: &Cloud, notes: &CloudRecord, wish: &Value, offer: CloudOffer) -> Result<CloudRecord, Failure> {
     let (_, public_key) = notes.key.as_ref().ok_or_else(no_key)?;
     let price = offer.price();
     offer.check_program(&project.context)?;
@@ -120,7 +120,7 @@ fn set_up(project: &Project, cloud: &Cloud, notes: &Notes, wish: &Value, offer: 
         let rule = format!("they may have {LAUNCH_PARAMETER_BYTES_MAX} bytes as JSON, not {}", settings.len());
         return Err(Failure::error(format!("the settings from {} are too large", cloud.module.file)).because(rule));
     }
-    let notes = Notes::change(&project.context, |notes| {
+    let notes = CloudRecord::change(&project.context, |notes| {
         notes.parameters.insert(SETTINGS.into(), settings);
         (notes.price, notes.asked) = (price, Some(asked(notes, wish)));
         (notes.user, notes.callers) = (offer.user.unwrap_or_else(|| "root".into()), callers);
@@ -141,12 +141,12 @@ pub fn no_key() -> Failure {
 pub fn let_us_in(project: &mut Project) -> Result<(), Failure> {
     let (cloud, notes) = cloud(project)?;
     let callers = cloud.callers(&notes)?;
-    cloud.set_firewall(&Notes { callers: callers.clone(), ..notes })?;
-    Notes::change(&project.context, |notes| notes.callers = callers).map(drop)
+    cloud.set_firewall(&CloudRecord { callers: callers.clone(), ..notes })?;
+    CloudRecord::change(&project.context, |notes| notes.callers = callers).map(drop)
 }
 
 /// Waits until a machine runs and has an address. Starts it if it is stopped.
-pub async fn until_running(project: &mut Project, id: &str) -> Result<InstanceSeen, Failure> {
+pub async fn until_running(project: &mut Project, id: &str) -> Result<InstanceObservation, Failure> {
     let (started, mut why) = (Instant::now(), None);
     loop {
         match project.seen()?.into_iter().find(|seen| seen.id == id) {
@@ -182,16 +182,16 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
 pub fn close_ssh(project: &mut Project) -> Result<(), Failure> {
     let (cloud, notes) = cloud(project)?;
     if notes.has_ssh {
-        cloud.set_firewall(&Notes { has_ssh: false, ..notes })?;
+        cloud.set_firewall(&CloudRecord { has_ssh: false, ..notes })?;
     }
-    Notes::change(&project.context, |notes| notes.has_ssh = false).map(drop)
+    CloudRecord::change(&project.context, |notes| notes.has_ssh = false).map(drop)
 }
 
 async fn install(project: &mut Project) -> Result<(), Failure> {
     let none = || Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first");
-    let id = Notes::read(&project.context)?.first.ok_or_else(none)?;
+    let id = CloudRecord::read(&project.context)?.first.ok_or_else(none)?;
     let first = until_running(project, &id).await?;
-    let notes = Notes::change(&project.context, |notes| notes.has_ssh = true)?;
+    let notes = CloudRecord::change(&project.context, |notes| notes.has_ssh = true)?;
     let_us_in(project)?;
     let reached = reached_at(first.clone());
     let machine = log_in(project, notes, host_of(&reached)).await?;
@@ -203,7 +203,7 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
         address: &first.address,
         cluster: first.operation.map(|operation| operation.cluster).expect("the provider lists only machines with an operation"),
         cluster_name: &cluster.name,
-        beginning: Beginning::Originate,
+        beginning: JoinMethod::Originate,
         provider: section(),
     };
     let places = project.context.places();
@@ -211,22 +211,24 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
     project.progress.line(format!("{id} ({}): discod is installed", machine.arch));
     // All machines have one architecture, so new ones fetch the program that this one runs.
     let (arch, program) = (machine.arch.to_string(), places.find(&machine.arch)?);
-    Notes::change(&project.context, |notes| drop(notes.parameters.insert(super::program_parameter(&arch), program.sha256)))?;
+    CloudRecord::change(&project.context, |notes| drop(notes.parameters.insert(super::program_parameter(&arch), program.sha256)))?;
     admission::through(project, &machine, &id, Some(&reached), &first.address).await
 }
 
 /// The first login replaces the host key, because every program on the machine can read the one in the user data. Both keys are accepted
 /// until the exchange is complete.
-async fn log_in(project: &Project, notes: Notes, host: &str) -> Result<Machine, Failure> {
+async fn log_in(project: &Project, notes: CloudRecord, host: &str) -> Result<Machine, Failure> {
     let keys = Keys::of_this_user(notes.key.map(|(private, _)| private));
-    let target = Target { host: host.to_owned(), port: 22, user: notes.user, trust: Trust::Given(notes.pinned), keys, through: None };
+    let target =
+        SshTarget { host: host.to_owned(), port: 22, user: notes.user, trust: HostKeySource::Given(notes.pinned), keys, through: None };
     let cannot = format!("cannot log in to {}", target.shown());
     if notes.host_key.is_none() {
         return Machine::connect(target, BOOT_MAX).await.map_err(|e| e.failure(cannot));
     }
     let tell = |error: &SshError| project.progress.line(format!("{error}; trying again, because it may still be booting"));
     let machine = Machine::connect_to_new(target, BOOT_MAX, tell).await.map_err(|e| e.failure(cannot))?;
-    let new = machine.exchange_host_key(|new| Notes::change(&project.context, |notes| notes.pinned.push(new.clone())).map(drop)).await?;
-    Notes::change(&project.context, |notes| (notes.pinned, notes.host_key) = (vec![new], None))?;
+    let new =
+        machine.exchange_host_key(|new| CloudRecord::change(&project.context, |notes| notes.pinned.push(new.clone())).map(drop)).await?;
+    CloudRecord::change(&project.context, |notes| (notes.pinned, notes.host_key) = (vec![new], None))?;
     Ok(machine)
 }

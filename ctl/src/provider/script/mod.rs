@@ -9,7 +9,7 @@ mod offer;
 
 use crate::{
     cluster::{
-        client::{Roster, distinct},
+        client::{ManagerList, distinct},
         node_count,
     },
     folder::{
@@ -18,31 +18,31 @@ use crate::{
         setup,
     },
     project::{
-        Project, Site,
-        intent::{Examination, Finding, Intent},
+        Project, ProviderBackend,
+        intent::{Finding, PlannedSteps, PreflightReport},
         options::Options,
         reached_at,
     },
     provider::{
         aws::preconditions::{can_log_in, key_pair},
         revive,
-        revive::Again,
+        revive::ReviveOptions,
     },
     terminal::{
         message::Failure,
         text::{host_of, plain},
     },
 };
-use cloud::{Cloud, Notes};
+use cloud::{Cloud, CloudRecord};
 use disco_model::{
     base::ids::ClusterId,
-    machines::instance::{InstanceSeen, InstanceState},
+    machines::instance::{InstanceObservation, InstanceState},
     network::open_port::OpenPort,
     projects::{plan_line::PlannedChange, secret},
 };
 use disco_os::digest::Digest;
 use disco_provider::Provider;
-use offer::Offer;
+use offer::CloudOffer;
 use proto::{
     v1::{self, project_write::Change, write_request},
     wire::to_proto::planned,
@@ -71,18 +71,18 @@ const SSH_INSTALL: &str = "ssh_install";
 pub struct Script;
 
 #[tonic::async_trait(?Send)]
-impl Site for Script {
+impl ProviderBackend for Script {
     fn machines(&self, context: &Context, id: ClusterId, _: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
         if !context.file(cloud::FILE).exists() {
             return Err(Failure::error(format!("{} is missing", context.file(cloud::FILE).display()))
                 .because("disco cannot find the cluster's machines without it"));
         }
-        Ok(Box::new(Cloud::new(&Notes::read(context)?, id).machines()))
+        Ok(Box::new(Cloud::new(&CloudRecord::read(context)?, id).machines()))
     }
 
     /// Stores nothing if the script is unusable, or does not find the cluster that the stored one has made.
     fn take_options(&self, context: &Context, options: &Options) -> Result<(), Failure> {
-        let new = Notes::read(context)?.with(context, options)?;
+        let new = CloudRecord::read(context)?.with(context, options)?;
         let cloud = Cloud::new(&new, context.own_cluster()?.and_then(|cluster| cluster.cluster_id()).unwrap_or(ClusterId(0)));
         cloud.check_is_usable()?;
         if new.ended {
@@ -91,14 +91,14 @@ impl Site for Script {
             );
         }
         check_is_visible(&cloud, &new)?;
-        Notes::change(context, |notes| *notes = new).map(drop)
+        CloudRecord::change(context, |notes| *notes = new).map(drop)
     }
 
     /// Also does what client.js leaves out if the cluster is healthy: closes port 22 after an interruption, and lets this
     /// machine's present address in.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
         if let Some(backup) = project.backup.as_ref().filter(|_| project.settled.is_none()) {
-            check_has_ended(&Cloud::new(&Notes::default().with(&project.context, options)?, backup.state.cluster))?;
+            check_has_ended(&Cloud::new(&CloudRecord::default().with(&project.context, options)?, backup.state.cluster))?;
         }
         project.take_options(options)?;
         if project.client()?.is_none() {
@@ -117,8 +117,8 @@ impl Site for Script {
     }
 
     /// Nodes report their private addresses, which this machine cannot reach.
-    fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &Roster) -> Result<Vec<String>, Failure> {
-        let is_manager = |seen: &InstanceSeen| {
+    fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &ManagerList) -> Result<Vec<String>, Failure> {
+        let is_manager = |seen: &InstanceObservation| {
             status.nodes.iter().any(|node| node.address == seen.address && managers.ids.iter().any(|id| id.to_string() == node.id))
         };
         Ok(distinct(project.seen()?.into_iter().filter(is_manager).map(reached_at)))
@@ -131,7 +131,7 @@ impl Site for Script {
         }
         let (private, public) = key_pair(&project.context, private, public)?;
         can_log_in(&private, &public).await?;
-        Notes::change(&project.context, |notes| notes.key = Some((private, public.trim().to_owned()))).map(drop)
+        CloudRecord::change(&project.context, |notes| notes.key = Some((private, public.trim().to_owned()))).map(drop)
     }
 
     async fn start_instance(&self, project: &mut Project, args: &Value) -> Result<Value, Failure> {
@@ -159,7 +159,7 @@ impl Site for Script {
     /// Also gives the cluster the present module and token, because client.js may have no step to do in a healthy cluster.
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
         let hint = "if managers are lost for good, `disco recover` continues without them";
-        revive::run(project, Again { answers_within: Duration::from_secs(180), hint }, start_again).await?;
+        revive::run(project, ReviveOptions { answers_within: Duration::from_secs(180), hint }, start_again).await?;
         if project.client()?.is_some() { hand_over(project, None).await } else { Ok(()) }
     }
 
@@ -168,7 +168,7 @@ impl Site for Script {
     }
 
     fn wants_other_machines(&self, context: &Context, options: &Options, wish: &Value) -> bool {
-        let notes = Notes::read(context).and_then(|notes| notes.with(context, options));
+        let notes = CloudRecord::read(context).and_then(|notes| notes.with(context, options));
         notes.is_ok_and(|notes| notes.asked.as_ref().is_some_and(|before| *before != first_machine::asked(&notes, wish)))
     }
 
@@ -194,7 +194,7 @@ impl Site for Script {
         }
         outcome?;
         let doubt = format!("warning: {UNSURE}; look for it in the cloud's console, and end it there");
-        Ok(Vec::from_iter(Notes::read(&project.context)?.is_launching.then_some(doubt)))
+        Ok(Vec::from_iter(CloudRecord::read(&project.context)?.is_launching.then_some(doubt)))
     }
 
     /// Only returns advice, because `disco` knows only the first machine's host key.
@@ -225,13 +225,13 @@ impl Site for Script {
         let changes = self.port_changes(context, ports)?;
         if let Some((cloud, notes)) = Cloud::of_folder(context)?.filter(|_| !changes.is_empty()) {
             let ports: Vec<_> = wanted_ports(ports).map(|open| (open.port, open.udp)).collect();
-            cloud.set_firewall(&Notes { ports: ports.clone(), ..notes })?;
-            Notes::change(context, |notes| notes.ports = ports)?;
+            cloud.set_firewall(&CloudRecord { ports: ports.clone(), ..notes })?;
+            CloudRecord::change(context, |notes| notes.ports = ports)?;
         }
         Ok(changes)
     }
 
-    async fn examine(&self, context: &Context, options: &Options, intent: &Intent) -> Examination {
+    async fn examine(&self, context: &Context, options: &Options, intent: &PlannedSteps) -> PreflightReport {
         // A running cluster needs no first machine, so only the script and the token are checked.
         let buys = !intent.wish.is_null();
         let key = match intent.key_pair.as_ref().map(|(private, public)| key_pair(context, private, public)) {
@@ -242,15 +242,15 @@ impl Site for Script {
         };
         let mut findings = Vec::from_iter(key.err().map(|failure| Finding::stop("ssh_key", failure)));
         let offer = Cloud::of_folder(context).and_then(|known| {
-            let (id, notes) = known.map_or((ClusterId(0), Notes::default()), |(cloud, notes)| (cloud.cluster, notes));
+            let (id, notes) = known.map_or((ClusterId(0), CloudRecord::default()), |(cloud, notes)| (cloud.cluster, notes));
             let notes = notes.with(context, options)?;
             let cloud = Cloud::new(&notes, id);
             cloud.check_is_usable()?;
             check_is_visible(&cloud, &notes)?;
             cloud.list()?;
-            if buys { Offer::ask(&cloud, &intent.wish) } else { Ok(Offer::default()) }
+            if buys { CloudOffer::ask(&cloud, &intent.wish) } else { Ok(CloudOffer::default()) }
         });
-        let bill = offer.as_ref().unwrap_or(&Offer::default()).bill(intent.nodes);
+        let bill = offer.as_ref().unwrap_or(&CloudOffer::default()).bill(intent.nodes);
         match offer {
             Ok(offer) => {
                 findings.extend(offer.check_program(context).err().filter(|_| buys).map(|failure| Finding::stop("program", failure)));
@@ -258,16 +258,16 @@ impl Site for Script {
             }
             Err(failure) => findings.push(Finding::stop("provider_fails", failure)),
         }
-        Examination { findings, bill: Some(bill), ..Examination::default() }
+        PreflightReport { findings, bill: Some(bill), ..PreflightReport::default() }
     }
 
     fn price(&self, context: &Context, nodes: u32) -> Option<String> {
-        let (monthly, currency) = Notes::read(context).ok()?.price?;
+        let (monthly, currency) = CloudRecord::read(context).ok()?.price?;
         Some(format!("about {:.2} {currency} a month (prices of the day when the type was chosen)", monthly * f64::from(nodes)))
     }
 
     fn billed(&self, project: &mut Project) -> Vec<String> {
-        let notes = Notes::read(&project.context).unwrap_or_default();
+        let notes = CloudRecord::read(&project.context).unwrap_or_default();
         // Nothing is bought before `set_up` has ended.
         if notes.parameters.is_empty() || notes.ended {
             return Vec::new();
@@ -282,7 +282,7 @@ impl Site for Script {
     }
 
     fn launches_with(&self, context: &Context, programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
-        let notes = Notes::change(context, |notes| {
+        let notes = CloudRecord::change(context, |notes| {
             for (arch, sha256) in programs {
                 notes.parameters.entry(program_parameter(arch)).and_modify(|digest| digest.clone_from(sha256));
             }
@@ -291,7 +291,7 @@ impl Site for Script {
     }
 }
 
-fn cloud(project: &Project) -> Result<(Cloud, Notes), Failure> {
+fn cloud(project: &Project) -> Result<(Cloud, CloudRecord), Failure> {
     Cloud::of_folder(&project.context)?.ok_or_else(|| Failure::error("there is no cluster before init() has returned it"))
 }
 
@@ -308,7 +308,7 @@ fn wanted_ports(ports: Option<&v1::OpenPorts>) -> impl Iterator<Item = OpenPort>
 
 /// With the token of another account the cloud shows nothing, as if all were gone. Then `disco` would forget machines that still cost
 /// money, or launch them a second time.
-fn check_is_visible(cloud: &Cloud, notes: &Notes) -> Result<(), Failure> {
+fn check_is_visible(cloud: &Cloud, notes: &CloudRecord) -> Result<(), Failure> {
     if notes.ended || notes.parameters.is_empty() {
         return Ok(());
     }
@@ -342,10 +342,10 @@ fn take_mended_script(project: &mut Project) -> Result<(), Failure> {
     let Some(text) = cloud::read_script(&project.context, &notes.given.module).ok().filter(|text| *text != notes.text) else {
         return Ok(());
     };
-    let mended = Cloud::new(&Notes { text: text.clone(), ..notes }, stored.cluster);
+    let mended = Cloud::new(&CloudRecord { text: text.clone(), ..notes }, stored.cluster);
     let listed = |cloud: &Cloud| cloud.list().map(|seen| seen.len()).ok();
     if listed(&mended) >= listed(&stored).or(Some(0)) {
-        Notes::change(&project.context, |notes| notes.text = text)?;
+        CloudRecord::change(&project.context, |notes| notes.text = text)?;
         project.settled()?.provider = Box::new(mended.machines());
     }
     Ok(())
@@ -363,7 +363,7 @@ async fn hand_over(project: &mut Project, options: Option<&Options>) -> Result<(
     if takes_secrets {
         let value = serde_json::to_vec(&cloud.module).expect("its keys are strings");
         let set = Change::SecretSet(v1::SecretSet { name: secret::PROVIDER.into(), value });
-        let sent = client.change(&disco_model::projects::project::Project::FIRST, set).await;
+        let sent = client.change(&disco_model::projects::project::ProjectName::FIRST, set).await;
         sent.map_err(|e| e.failure("the cluster does not accept the provider's script"))?;
     }
     Ok(())
@@ -379,7 +379,7 @@ async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> 
     Ok(reply)
 }
 
-async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<(), Failure> {
+async fn start_again(project: &mut Project, round: &[InstanceObservation]) -> Result<(), Failure> {
     for seen in round {
         first_machine::until_running(project, &seen.id).await?;
         project.progress.line(format!("instance {} runs again", seen.id));
@@ -410,7 +410,7 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
 /// machines whose end the user has seen. `empty`: how many lists in a row had no machine.
 fn remove_more(project: &mut Project, cloud: &Cloud, told: &mut BTreeSet<String>, empty: &mut u32) -> Result<bool, Failure> {
     let (seen, mut outcome) = (project.seen()?, Ok(false));
-    for InstanceSeen { id, .. } in &seen {
+    for InstanceObservation { id, .. } in &seen {
         // One machine that cannot be ended must not keep the others running.
         match project.settled()?.provider.terminate(id) {
             Ok(()) if told.insert(id.clone()) => project.progress.line(format!("terminated instance {id}")),
@@ -419,14 +419,14 @@ fn remove_more(project: &mut Project, cloud: &Cloud, told: &mut BTreeSet<String>
         }
     }
     if !seen.is_empty() {
-        Notes::change(&project.context, |notes| notes.is_launching = false)?;
+        CloudRecord::change(&project.context, |notes| notes.is_launching = false)?;
     }
     *empty = if seen.is_empty() { *empty + 1 } else { 0 };
-    let needed = if Notes::read(&project.context)?.ended { 1 } else { EMPTY_LOOKS };
+    let needed = if CloudRecord::read(&project.context)?.ended { 1 } else { EMPTY_LOOKS };
     if *empty < needed {
         return outcome;
     }
     // From here on the cloud may show nothing of the cluster.
-    Notes::change(&project.context, |notes| notes.ended = true)?;
+    CloudRecord::change(&project.context, |notes| notes.ended = true)?;
     Ok(cloud.call("clean_up", Vec::new(), "remove what the machines shared")?.unwrap_or(true))
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 /// The result of the script's `check`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Offer {
+pub struct CloudOffer {
     /// As `uname -m` names it; x86_64 if it is absent.
     architecture: Option<String>,
     /// The user to log in as; root if it is absent.
@@ -33,16 +33,16 @@ struct Price {
     monthly: f64,
 }
 
-impl Offer {
+impl CloudOffer {
     /// `wish`: the arguments of `start_instance`. Changes nothing in the cloud.
-    pub fn ask(cloud: &Cloud, wish: &Value) -> Result<Offer, Failure> {
+    pub fn ask(cloud: &Cloud, wish: &Value) -> Result<CloudOffer, Failure> {
         if let Some(option) = ["spot", "disk"].into_iter().find(|option| !wish[option].is_null()) {
             return Err(Failure::error(format!("start_instance() has no option `{option}` with a ScriptProvider"))
                 .hint("leave it out; the provider's `options` reach its script"));
         }
         let wish = json!({ "instance_type": wish["instance_type"], "image": wish["image"] });
         let offer = cloud.call("check", vec![wish.clone()], "get the machines that client.js asks for")?;
-        Ok(offer.unwrap_or(Offer { settings: wish, ..Offer::default() }))
+        Ok(offer.unwrap_or(CloudOffer { settings: wish, ..CloudOffer::default() }))
     }
 
     pub fn architecture(&self) -> &str {

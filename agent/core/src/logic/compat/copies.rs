@@ -3,7 +3,7 @@
 use crate::logic::state::State;
 use disco_model::{
     base::limits::VOLUME_KEPT_MS,
-    volumes::copies::{Keeper, Repository},
+    volumes::copies::{Repository, RepositoryLocation},
 };
 
 impl State {
@@ -12,7 +12,7 @@ impl State {
     /// For f15b0fb3.
     pub(in crate::logic) fn end_third_repository(&mut self, volume: u64, newest: u64) {
         let kept_ms = self.repository(newest).map_or(0, |copies| self.kept_ms(&copies.name));
-        let own = self.volume_by_number(volume).map(|(_, volume)| Keeper::Node(volume.node));
+        let own = self.volume_by_number(volume).map(|(_, volume)| RepositoryLocation::Node(volume.node));
         let worth = |(number, copies): &(u64, &Repository)| {
             let at_ms = copies.at_ms().unwrap_or_default();
             let is_recent = self.stamp_ms < at_ms.saturating_add(kept_ms.min(VOLUME_KEPT_MS));

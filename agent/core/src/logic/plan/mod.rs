@@ -15,15 +15,15 @@ mod volumes;
 
 pub(crate) use cluster::upgrade::note as upgrade_note;
 pub use cluster::{
-    reachability::{Attempt, Reach},
+    reachability::{ConnectAttempt, Reachability},
     unreachable_nodes::unreachable,
     upgrade::{kinds_known, kinds_to_allow},
     voters::{can_change_role, nobody_stays},
 };
-pub use machines::provider_polling::Pace;
+pub use machines::provider_polling::ProviderPolling;
 pub use network::certificates::{CertificateStep, renewal_ms};
 pub(crate) use network::{certificates::order_failed, public_address::provider_view};
-pub use observations::{CallKey, Found, Known, Observed};
+pub use observations::{CallKey, LeaderObservations, ListedInstance, RecordedInstance};
 pub use projects::{
     changes::changes,
     first_project::{DeclarationError, check_first_project},
@@ -34,20 +34,20 @@ pub(crate) use projects::{
     interruptions::interruptions,
 };
 pub(crate) use services::rebalance::notes as spreading_notes;
-pub use services::rollout::{Unplaced, unplaced};
+pub use services::rollout::{UnplacedReplicas, unplaced};
 pub use volumes::{backup_problems::notes as copies_notes, disks::DISK_SLOW_MS};
 pub(crate) use volumes::{backup_schedule::period_begin, disk_space::next_step as next_room_step};
 
 use super::{
     clock::ClusterClock,
-    raft::{Change, Membership},
+    raft::{Membership, MembershipChange},
     state::{HOUR_MS, State},
 };
 use core::net::IpAddr;
 use disco_model::{
     base::ids::{MemberId, NodeId, Now, OperationId},
     cluster::{
-        condition::Condition,
+        condition::NodeCondition,
         node::{NodeRecord, NodeState},
     },
     command::Command,
@@ -60,7 +60,7 @@ use disco_model::{
 pub struct PlanInput<'a> {
     pub state: &'a State,
     pub membership: &'a Membership,
-    pub observed: &'a Observed,
+    pub observed: &'a LeaderObservations,
     pub me: NodeId,
     pub now: Now,
     pub clock: &'a ClusterClock,
@@ -82,14 +82,14 @@ pub struct PlanInput<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     Propose(Command),
-    Change(Change),
+    Change(MembershipChange),
     Transfer(MemberId),
-    Call(Call),
+    Call(PlannedCall),
 }
 
 /// A call that takes time. At most one call per key is under way at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum PlannedCall {
     Launch(OperationId),
     Describe,
     /// Asks the nodes at these addresses for their counters.
@@ -165,28 +165,28 @@ pub enum Call {
     },
 }
 
-impl Call {
+impl PlannedCall {
     pub fn key(&self) -> CallKey {
         match self {
-            Call::Launch(operation) => CallKey::Launch(*operation),
-            Call::Describe => CallKey::Describe,
-            Call::Measure(_) => CallKey::Measure,
-            Call::Start { operation, .. } => CallKey::Start(*operation),
-            Call::Stop { operation, .. } => CallKey::Stop(*operation),
-            Call::EndTwin { operation, .. } => CallKey::EndTwin(*operation),
-            Call::Terminate { operation, .. } => CallKey::Terminate(*operation),
-            Call::Attach { .. } => CallKey::Attach,
-            Call::AddMember { member, .. } => CallKey::AddMember(*member),
-            Call::RemoveMember { member, .. } => CallKey::RemoveMember(*member),
-            Call::Test { node } => CallKey::Test(*node),
-            Call::DeleteVolume { number, .. } | Call::DeleteFromBucket(number) => CallKey::DeleteVolume(*number),
-            Call::CopyVolume { volume, .. } => CallKey::CopyVolume(*volume),
-            Call::Prune(repository) | Call::StopPruning(repository) => CallKey::Prune(*repository),
-            Call::LookAtPaths { node, .. } => CallKey::LookAtPaths(*node),
-            Call::Disk(key, _) => *key,
-            Call::OrderDisk(_, order) => CallKey::Disk(order.number, order.turn),
-            Call::Certificate(_) => CallKey::Certificate,
-            Call::Dns { .. } => CallKey::Dns,
+            PlannedCall::Launch(operation) => CallKey::Launch(*operation),
+            PlannedCall::Describe => CallKey::Describe,
+            PlannedCall::Measure(_) => CallKey::Measure,
+            PlannedCall::Start { operation, .. } => CallKey::Start(*operation),
+            PlannedCall::Stop { operation, .. } => CallKey::Stop(*operation),
+            PlannedCall::EndTwin { operation, .. } => CallKey::EndTwin(*operation),
+            PlannedCall::Terminate { operation, .. } => CallKey::Terminate(*operation),
+            PlannedCall::Attach { .. } => CallKey::Attach,
+            PlannedCall::AddMember { member, .. } => CallKey::AddMember(*member),
+            PlannedCall::RemoveMember { member, .. } => CallKey::RemoveMember(*member),
+            PlannedCall::Test { node } => CallKey::Test(*node),
+            PlannedCall::DeleteVolume { number, .. } | PlannedCall::DeleteFromBucket(number) => CallKey::DeleteVolume(*number),
+            PlannedCall::CopyVolume { volume, .. } => CallKey::CopyVolume(*volume),
+            PlannedCall::Prune(repository) | PlannedCall::StopPruning(repository) => CallKey::Prune(*repository),
+            PlannedCall::LookAtPaths { node, .. } => CallKey::LookAtPaths(*node),
+            PlannedCall::Disk(key, _) => *key,
+            PlannedCall::OrderDisk(_, order) => CallKey::Disk(order.number, order.turn),
+            PlannedCall::Certificate(_) => CallKey::Certificate,
+            PlannedCall::Dns { .. } => CallKey::Dns,
         }
     }
 }
@@ -246,12 +246,12 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
 pub use cluster::liveness::silent_machines;
 
 /// Lists the ways in which the cluster differs from its desired state. `unplaced` is the result of `unplaced(input)`.
-pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
+pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in input.state.nodes.values().filter(|n| n.state == NodeState::Lost) {
         let kept_because = input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());
         // A full disk may have ended only the daemon. Its services would go on writing, so a restore is no way out.
-        let is_full = input.observed.conditions.of(node.id).iter().any(Condition::is_system_disk_full);
+        let is_full = input.observed.conditions.of(node.id).iter().any(NodeCondition::is_system_disk_full);
         let (copied_volume, copy_age_ms) = volumes::on_loss::way_out(input, node.id).filter(|_| !is_full).unzip();
         problems.push(Problem::NodeLost { node: node.name.clone(), why: node.reason.clone(), copied_volume, copy_age_ms, kept_because });
     }

@@ -6,16 +6,16 @@
 use super::{
     cluster::{
         conditions::Conditions,
-        reachability::{Attempt, Reach},
+        reachability::{ConnectAttempt, Reachability},
     },
-    services::{failed_starts::FailedStarts, rebalance::Steadiness},
-    volumes::{disk_space, disk_space::RoomSteps, host_paths::HostPaths},
+    services::{failed_starts::FailedStarts, rebalance::NodeStability},
+    volumes::{disk_space, disk_space::DiskCleanupSteps, host_paths::HostPaths},
 };
 use crate::logic::{
     plan::{
-        machines::{launches::Launches, provider_polling::Pace},
-        network::{address_attachment::Attachment, dns_records::DnsRecords},
-        retries::Tries,
+        machines::{launches::Launches, provider_polling::ProviderPolling},
+        network::{address_attachment::AddressAttachment, dns_records::DnsRecords},
+        retries::RetryBackoff,
         volumes::disk_calls::DiskCalls,
     },
     state::State,
@@ -25,9 +25,9 @@ use disco_model::{
         ids::{MemberId, NodeId, OperationId},
         limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
     },
-    cluster::{condition::RoomStep, node::TaskUsers},
+    cluster::{condition::DiskCleanupStep, node::TaskUsers},
     command::Command,
-    machines::instance::{InstanceSeen, InstanceState},
+    machines::instance::{InstanceObservation, InstanceState},
     services::{migration::migrated_by, service_record::Rollout, task::TaskState},
     volumes::volume::VolumeChange,
 };
@@ -86,10 +86,10 @@ impl CallKey {
 
 /// The provider's newest information about an instance, beyond what the state records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct ListedInstance {
     pub id: Option<String>,
     pub address: String,
-    /// `InstanceSeen::public_address`. `None` until the provider has described the instance.
+    /// `InstanceObservation::public_address`. `None` until the provider has described the instance.
     pub public_address: Option<String>,
     pub state: Option<InstanceState>,
     pub problem: String,
@@ -105,7 +105,7 @@ pub struct Found {
 
 /// An instance that is recorded in the state, to be compared with the provider's answer.
 #[derive(Clone, Debug)]
-pub struct Known {
+pub struct RecordedInstance {
     pub operation: OperationId,
     pub id: Option<String>,
     /// True if the instance's node has sent messages recently, or if the provider has not answered the launch call yet. In either case, the
@@ -142,33 +142,33 @@ struct Rolling {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Observed {
+pub struct LeaderObservations {
     /// Monotonic time at which this leader began to lead.
     pub since: u64,
     heard: BTreeMap<NodeId, u64>,
     unreachable: BTreeSet<NodeId>,
-    reach: Reach,
+    reach: Reachability,
     under_way: BTreeMap<CallKey, (u64, u64)>,
-    found: BTreeMap<OperationId, Found>,
-    tries: BTreeMap<CallKey, Tries>,
+    found: BTreeMap<OperationId, ListedInstance>,
+    tries: BTreeMap<CallKey, RetryBackoff>,
     added_members: BTreeSet<MemberId>,
     removed_members: BTreeSet<MemberId>,
     described_at: Option<u64>,
-    pub pace: Pace,
+    pub pace: ProviderPolling,
     /// When a list last showed a change, or this leader began to change a machine.
     stirred_at: u64,
     /// The machines that were launched twice for one decision, each with the operation of that launch. See `twins()`.
     twins: Vec<(OperationId, String)>,
     /// Whether the last list had two machines of one launch, even if it is not known yet which of them stays.
     has_twins: bool,
-    pub attachment: Attachment,
+    pub attachment: AddressAttachment,
     rolling: BTreeMap<String, Rolling>,
     /// Instances that are being billed, but had no live record in the state when the provider was last asked.
     strays: Vec<(OperationId, String)>,
     /// Like `strays`, but an instance stays in this list after the call to terminate it has begun.
     unaccounted: Vec<OperationId>,
     pub launches: Launches,
-    pub gauges: super::services::gauges::Gauges,
+    pub gauges: super::services::gauges::LoadGauges,
     pub(super) machines_needed: super::machines::spare_nodes::MachinesNeeded,
     refusals: Refusals,
     claims: BTreeMap<NodeId, Claim>,
@@ -182,8 +182,8 @@ pub struct Observed {
     unused_images: BTreeMap<String, (u64, u64)>,
     images_looked_at: Option<u64>,
     /// For each public name, the back-off before the next step of its certificate order.
-    orders: BTreeMap<String, Tries>,
-    pub(crate) advice: super::network::renewal_advice::Advice,
+    orders: BTreeMap<String, RetryBackoff>,
+    pub(crate) advice: super::network::renewal_advice::RenewalAdvice,
     pub(crate) departures: super::cluster::departures::Departures,
     pub dns: DnsRecords,
     pub disks: DiskCalls,
@@ -193,17 +193,17 @@ pub struct Observed {
     pub conditions: Conditions,
     pub(super) failed_starts: FailedStarts,
     pub host_paths: HostPaths,
-    pub(super) steadiness: Steadiness,
-    pub(super) room_steps: RoomSteps,
+    pub(super) steadiness: NodeStability,
+    pub(super) room_steps: DiskCleanupSteps,
     /// By repository: why it was not pruned.
     pub(super) prune_failures: BTreeMap<u64, String>,
     /// Up to when this leader's time is in the state. See `VolumeChange::Waited`.
     pub(super) waited_until: u64,
 }
 
-impl Observed {
-    pub fn new(since: u64) -> Observed {
-        Observed { since, stirred_at: since, waited_until: since, ..Observed::default() }
+impl LeaderObservations {
+    pub fn new(since: u64) -> LeaderObservations {
+        LeaderObservations { since, stirred_at: since, waited_until: since, ..LeaderObservations::default() }
     }
 
     pub fn hear(&mut self, node: NodeId, now: u64) {
@@ -235,7 +235,7 @@ impl Observed {
     }
 
     /// Records whether the node could be called at this address.
-    pub fn tested(&mut self, node: NodeId, attempt: Attempt, now: u64) {
+    pub fn tested(&mut self, node: NodeId, attempt: ConnectAttempt, now: u64) {
         self.reach.tested(node, attempt, self.heard_at(node), now);
     }
 
@@ -244,7 +244,7 @@ impl Observed {
         self.reach.way_back(node, has_way_back, now);
     }
 
-    pub fn reach(&self) -> &Reach {
+    pub fn reach(&self) -> &Reachability {
         &self.reach
     }
 
@@ -388,25 +388,25 @@ impl Observed {
         self.claims.get(&node).filter(|claim| claim.since + CLAIM_WAITS_MS <= now).map(|claim| claim.memory)
     }
 
-    pub fn found(&self, operation: OperationId) -> Option<&Found> {
+    pub fn found(&self, operation: OperationId) -> Option<&ListedInstance> {
         self.found.get(&operation)
     }
 
-    pub fn find(&mut self, operation: OperationId) -> &mut Found {
+    pub fn find(&mut self, operation: OperationId) -> &mut ListedInstance {
         self.found.entry(operation).or_default()
     }
 
     /// Records the provider's list of machines. `began` is the time at which the list was requested.
-    pub fn described(&mut self, seen: &[InstanceSeen], known: &[Known], began: u64) {
+    pub fn described(&mut self, seen: &[InstanceObservation], known: &[RecordedInstance], began: u64) {
         self.described_at = Some(began);
-        let is_known = |seen: &InstanceSeen| known.iter().any(|k| seen.operation == Some(k.operation));
-        let billed = |seen: &&InstanceSeen| seen.state != InstanceState::Terminated && !is_known(seen);
+        let is_known = |seen: &InstanceObservation| known.iter().any(|k| seen.operation == Some(k.operation));
+        let billed = |seen: &&InstanceObservation| seen.state != InstanceState::Terminated && !is_known(seen);
         self.strays = seen.iter().filter(billed).filter_map(|seen| Some((seen.operation?, seen.id.clone()))).collect();
         self.unaccounted = self.strays.iter().map(|(operation, _)| *operation).collect();
         (self.twins, self.has_twins) = (Vec::new(), false);
-        for Known { operation, id, expected, node_address } in known {
+        for RecordedInstance { operation, id, expected, node_address } in known {
             let found = self.found.entry(*operation).or_default();
-            let matches = |s: &&InstanceSeen| s.operation == Some(*operation) || (id.is_some() && Some(&s.id) == id.as_ref());
+            let matches = |s: &&InstanceObservation| s.operation == Some(*operation) || (id.is_some() && Some(&s.id) == id.as_ref());
             // A cloud without idempotency keys may have made two machines. Only one can join, and that one stays.
             let alive = || seen.iter().filter(matches).filter(|seen| seen.state != InstanceState::Terminated);
             let joined = alive().find(|seen| Some(&seen.address) == node_address.as_ref());
@@ -526,7 +526,7 @@ impl Observed {
     /// Called with each command that this leader proposes.
     pub fn proposed(&mut self, command: &Command, now: u64) {
         match command {
-            Command::NodeRoom { node, step: RoomStep::Version | RoomStep::Copies } => {
+            Command::NodeRoom { node, step: DiskCleanupStep::Version | DiskCleanupStep::Copies } => {
                 self.room_steps.taken(*node, disk_space::wanted(self.conditions.of(*node)).unwrap_or(0));
             }
             Command::Volume(VolumeChange::Waited(_)) => self.waited_until = now,

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 /// When each number was last needed.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Peak(BTreeMap<u32, u64>);
+pub(super) struct RecentPeak(BTreeMap<u32, u64>);
 
-impl Peak {
+impl RecentPeak {
     /// Records a need, and forgets those that are older than `window_ms`.
     pub(super) fn record(&mut self, need: u32, now: u64, window_ms: u64) {
         self.0.retain(|earlier, at| *earlier > need && now < at.saturating_add(window_ms));

@@ -1,14 +1,14 @@
 //! Checks messages from peers before raft-rs gets them: raft-rs trusts its peers and panics on an invalid message.
 
-use super::{Consensus, codec::decode};
+use super::{RaftNode, codec::decode};
 use disco_model::{
     base::{ids::MemberId, limits::RAFT_MESSAGE_BYTES_MAX},
-    io::Batch,
+    io::StorageBatch,
 };
 use raft::eraftpb::{Message, MessageType};
 use std::sync::Arc;
 
-impl Consensus {
+impl RaftNode {
     /// Returns the sender field of a peer's message. Nothing in the message is verified yet.
     pub(crate) fn claimed_sender(bytes: &[u8]) -> Option<MemberId> {
         decode::<Message>(bytes, "message").ok().map(|m| MemberId(m.from))
@@ -25,7 +25,13 @@ impl Consensus {
     }
 
     /// Processes a snapshot whose data was sent separately from the message. Returns a batch if it replaces all data of this member.
-    pub(crate) fn step_snapshot(&mut self, from: MemberId, bytes: &[u8], data: Vec<u8>, incarnation: u64) -> Result<Option<Batch>, String> {
+    pub(crate) fn step_snapshot(
+        &mut self,
+        from: MemberId,
+        bytes: &[u8],
+        data: Vec<u8>,
+        incarnation: u64,
+    ) -> Result<Option<StorageBatch>, String> {
         let message = self.checked(from, bytes)?;
         if message.get_msg_type() != MessageType::MsgSnapshot {
             return Err("not a snapshot message".into());

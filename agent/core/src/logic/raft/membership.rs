@@ -48,7 +48,7 @@ impl Membership {
 
 /// One step of a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum MembershipChange {
     AddLearner(MemberId),
     /// Replaces the set of voters, in one joint change.
     Joint {
@@ -62,7 +62,7 @@ pub enum Change {
     RemoveLearner(MemberId),
 }
 
-impl Change {
+impl MembershipChange {
     pub(super) fn to_raft(&self) -> ConfChangeV2 {
         let mut change = ConfChangeV2::default();
         let single = |kind: ConfChangeType, member: MemberId| {
@@ -71,10 +71,10 @@ impl Change {
             single
         };
         match self {
-            Change::AddLearner(member) => change.changes.push(single(ConfChangeType::AddLearnerNode, *member)),
-            Change::RemoveLearner(member) => change.changes.push(single(ConfChangeType::RemoveNode, *member)),
-            Change::LeaveJoint => {}
-            Change::Joint { voters, learners, remove } => {
+            MembershipChange::AddLearner(member) => change.changes.push(single(ConfChangeType::AddLearnerNode, *member)),
+            MembershipChange::RemoveLearner(member) => change.changes.push(single(ConfChangeType::RemoveNode, *member)),
+            MembershipChange::LeaveJoint => {}
+            MembershipChange::Joint { voters, learners, remove } => {
                 change.set_transition(ConfChangeTransition::Explicit);
                 change.changes.extend(voters.iter().map(|m| single(ConfChangeType::AddNode, *m)));
                 change.changes.extend(learners.iter().map(|m| single(ConfChangeType::AddLearnerNode, *m)));

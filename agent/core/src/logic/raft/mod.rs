@@ -13,13 +13,13 @@ mod promises;
 mod replacement;
 mod status;
 
-pub use membership::{Change, Membership};
-pub use promises::Supported;
+pub use membership::{Membership, MembershipChange};
+pub use promises::SupportedCandidates;
 
 use codec::{decode, encode};
 use disco_model::{
     base::ids::MemberId,
-    io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
+    io::{LogRecord, RaftSeat, SnapshotRecord, StorageBatch, StoredState},
 };
 use log::MemoryLog;
 use prost_for_raft::Message as _;
@@ -60,7 +60,7 @@ pub struct TickTimings {
 }
 
 #[derive(Debug)]
-pub enum Outgoing {
+pub enum OutgoingMessage {
     Message { to: MemberId, bytes: Vec<u8> },
     Snapshot { to: MemberId, message: Vec<u8>, data: Arc<Vec<u8>> },
 }
@@ -69,11 +69,11 @@ pub enum Outgoing {
 pub struct Committed {
     pub index: u64,
     pub term: u64,
-    pub content: Content,
+    pub content: EntryContent,
 }
 
 #[derive(Debug)]
-pub enum Content {
+pub enum EntryContent {
     Empty,
     Command(Vec<u8>),
     /// The group's membership from this entry on.
@@ -86,9 +86,9 @@ pub enum Content {
 
 /// The content of one `Ready`, in the order in which its parts must be processed.
 #[derive(Debug, Default)]
-pub struct Output {
-    pub send: Vec<Outgoing>,
-    pub persist: Option<(u64, Batch)>,
+pub struct RaftOutput {
+    pub send: Vec<OutgoingMessage>,
+    pub persist: Option<(u64, StorageBatch)>,
     /// Replace the state with this snapshot before applying the committed entries.
     pub restore: Option<(u64, Arc<Vec<u8>>)>,
     pub committed: Vec<Committed>,
@@ -103,12 +103,12 @@ struct Outstanding {
     /// The number that raft-rs gave to the `Ready` in this batch. `None`: the batch only stores a locally made snapshot.
     ready: Option<u64>,
     /// Messages to send once the batch is durable.
-    after_persist: Vec<Outgoing>,
+    after_persist: Vec<OutgoingMessage>,
     /// Log index of the leader's snapshot in this batch.
     snapshot: Option<u64>,
 }
 
-pub struct Consensus {
+pub struct RaftNode {
     node: RawNode<MemoryLog>,
     member: MemberId,
     timings: TickTimings,
@@ -127,7 +127,7 @@ pub struct Consensus {
     reconfigured_at: u64,
     /// Number of the batch that stores the commit of this change; `None` once that batch is durable.
     reconfigured_in: Option<u64>,
-    supported: Supported,
+    supported: SupportedCandidates,
     /// See `take_forgetful`.
     forgetful: Option<MemberId>,
     /// See `set_suspended`. Each member comes with the term of its suspension.
@@ -137,22 +137,22 @@ pub struct Consensus {
 
 /// Returns the batch that starts a new single-member group: a snapshot at `index` with `member` as the only voter. The first membership
 /// cannot be a log entry, because such an entry only changes a membership that already exists.
-pub fn originate(member: MemberId, index: u64, term: u64, state: Arc<Vec<u8>>) -> Batch {
+pub fn originate(member: MemberId, index: u64, term: u64, state: Arc<Vec<u8>>) -> StorageBatch {
     let conf = ConfState::from((vec![member.0], vec![]));
     let hard_state = HardState { term, commit: index, ..HardState::default() };
-    Batch {
+    StorageBatch {
         sets_aside: false,
-        seat: Some(Seat::Take(member)),
+        seat: Some(RaftSeat::Take(member)),
         snapshot: Some(SnapshotRecord { index, meta: encode(&snapshot_meta(index, term, &conf)), data: state, reset_log: true }),
         entries: Vec::new(),
         hard_state: Some(encode(&hard_state)),
     }
 }
 
-impl Consensus {
+impl RaftNode {
     /// # Errors
     /// The stored bytes cannot be read or are inconsistent: the node must not start from them.
-    pub fn new(member: MemberId, restored: &Restored, timings: TickTimings, seed: u64, last_batch: u64) -> Result<Consensus, RaftError> {
+    pub fn new(member: MemberId, restored: &StoredState, timings: TickTimings, seed: u64, last_batch: u64) -> Result<RaftNode, RaftError> {
         let mut memory = MemoryLog::empty();
         if let Some(bytes) = &restored.hard_state {
             memory.hard_state = decode(bytes, "hard state")?;
@@ -192,7 +192,7 @@ impl Consensus {
         let no_log = slog::Logger::root(slog::Discard, slog::o!());
         let reconfigured_at = memory.snapshot_index();
         let node = RawNode::new(&config, memory, &no_log).map_err(|e| RaftError::Raft(e.to_string()))?;
-        let mut consensus = Consensus {
+        let mut consensus = RaftNode {
             node,
             member,
             timings,
@@ -205,7 +205,7 @@ impl Consensus {
             unsaved_commit: false,
             reconfigured_at,
             reconfigured_in: None,
-            supported: Supported::NONE,
+            supported: SupportedCandidates::NONE,
             forgetful: None,
             suspended: Vec::new(),
             abstains: false,
@@ -270,7 +270,7 @@ impl Consensus {
         Ok((self.node.raft.term, self.node.raft.raft_log.last_index()))
     }
 
-    pub(crate) fn propose_change(&mut self, change: &Change) -> Result<(), NotProposed> {
+    pub(crate) fn propose_change(&mut self, change: &MembershipChange) -> Result<(), NotProposed> {
         self.can_propose()?;
         if self.node.raft.has_pending_conf() {
             return Err(NotProposed::Full);
@@ -343,7 +343,7 @@ impl Consensus {
     ///
     /// # Errors
     /// A committed entry cannot be read: the node must stop.
-    pub fn poll(&mut self) -> Result<Option<Output>, RaftError> {
+    pub fn poll(&mut self) -> Result<Option<RaftOutput>, RaftError> {
         if self.outstanding.is_some() {
             return Ok(None);
         }
@@ -351,8 +351,8 @@ impl Consensus {
             return Ok(self.compaction.take().map(|snapshot| self.save_compaction(snapshot)));
         }
         let mut ready = self.node.ready();
-        let mut output = Output { reads: read_states(ready.take_read_states()), ..Output::default() };
-        let mut batch = Batch { snapshot: self.compaction.take(), ..Batch::default() };
+        let mut output = RaftOutput { reads: read_states(ready.take_read_states()), ..RaftOutput::default() };
+        let mut batch = StorageBatch { snapshot: self.compaction.take(), ..StorageBatch::default() };
 
         if !ready.snapshot().is_empty() {
             let meta = ready.snapshot().get_metadata().clone();
@@ -410,23 +410,23 @@ impl Consensus {
         Ok(Some(output))
     }
 
-    fn save_compaction(&mut self, snapshot: SnapshotRecord) -> Output {
+    fn save_compaction(&mut self, snapshot: SnapshotRecord) -> RaftOutput {
         self.number += 1;
         self.outstanding = Some(Outstanding { number: self.number, ready: None, after_persist: Vec::new(), snapshot: None });
         self.unsaved_commit = false;
         let hard_state = Some(encode(&self.node.store().hard_state));
-        let batch = Batch { snapshot: Some(snapshot), hard_state, ..Batch::default() };
-        Output { persist: Some((self.number, batch)), ..Output::default() }
+        let batch = StorageBatch { snapshot: Some(snapshot), hard_state, ..StorageBatch::default() };
+        RaftOutput { persist: Some((self.number, batch)), ..RaftOutput::default() }
     }
 
-    fn commit(&mut self, entries: Vec<Entry>, output: &mut Output) -> Result<(), RaftError> {
+    fn commit(&mut self, entries: Vec<Entry>, output: &mut RaftOutput) -> Result<(), RaftError> {
         let Some(last) = entries.last().map(|e| e.index) else { return Ok(()) };
         for entry in entries {
             let (index, term) = (entry.index, entry.term);
             let content;
             match entry.get_entry_type() {
-                EntryType::EntryNormal if entry.data.is_empty() => content = Content::Empty,
-                EntryType::EntryNormal => content = Content::Command(entry.data.to_vec()),
+                EntryType::EntryNormal if entry.data.is_empty() => content = EntryContent::Empty,
+                EntryType::EntryNormal => content = EntryContent::Command(entry.data.to_vec()),
                 // Such an entry is never expected: this module writes membership changes only as `EntryConfChangeV2`.
                 EntryType::EntryConfChange => {
                     return Err(RaftError::Stored { what: "membership entry", why: format!("entry {index} is of an unknown kind") });
@@ -436,7 +436,7 @@ impl Consensus {
                     self.reconfigure(&change)?;
                     output.membership_changed = true;
                     self.reconfigured_at = index;
-                    content = Content::Membership { group: self.membership(), has_new_voters: change.changes.is_empty() };
+                    content = EntryContent::Membership { group: self.membership(), has_new_voters: change.changes.is_empty() };
                 }
             }
             output.committed.push(Committed { index, term, content });
@@ -460,7 +460,7 @@ impl Consensus {
     }
 
     /// Called when a batch is durable. Returns the messages that had to wait for that batch.
-    pub fn persisted(&mut self, number: u64) -> Vec<Outgoing> {
+    pub fn persisted(&mut self, number: u64) -> Vec<OutgoingMessage> {
         let Some(outstanding) = self.outstanding.take_if(|o| o.number == number) else { return Vec::new() };
         self.reconfigured_in.take_if(|batch| *batch == number);
         if let Some(ready) = outstanding.ready {
@@ -478,7 +478,7 @@ impl Consensus {
         self.outstanding.as_ref().is_some_and(|outstanding| outstanding.snapshot.is_some())
     }
 
-    fn outgoing(&self, messages: Vec<Message>) -> Vec<Outgoing> {
+    fn outgoing(&self, messages: Vec<Message>) -> Vec<OutgoingMessage> {
         let mut out = Vec::with_capacity(messages.len());
         for mut message in messages.into_iter().filter(|message| self.may_send(message)) {
             let to = MemberId(message.to);
@@ -486,9 +486,9 @@ impl Consensus {
                 // A newer snapshot may have been made since raft-rs wrote the message. Update the message to match the data that is sent.
                 let (index, term, conf) = self.node.store().snapshot_meta();
                 *message.mut_snapshot().mut_metadata() = snapshot_meta(index, term, conf);
-                out.push(Outgoing::Snapshot { to, message: encode(&message), data: self.node.store().snapshot_data() });
+                out.push(OutgoingMessage::Snapshot { to, message: encode(&message), data: self.node.store().snapshot_data() });
             } else {
-                out.push(Outgoing::Message { to, bytes: encode(&message) });
+                out.push(OutgoingMessage::Message { to, bytes: encode(&message) });
             }
         }
         out

@@ -3,7 +3,7 @@
 //! Raft assumes that a member never forgets a vote or an entry that it has acknowledged. This file restricts how the member takes part in
 //! elections, and lets the leader send forgotten entries again.
 
-use super::Consensus;
+use super::RaftNode;
 use disco_model::{
     base::ids::MemberId,
     query::{LogFacts, LogPosition},
@@ -20,23 +20,24 @@ const UNSURE: &[u8] = b"unsure";
 
 /// Which candidates a member supports, including itself. Raft's own rules apply in addition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Supported {
+pub struct SupportedCandidates {
     /// The candidate's log must end here or later.
     pub log: LogPosition,
     /// The candidate's term must be higher than `after_term`, because the member might already have voted in `after_term`.
     pub after_term: u64,
 }
 
-impl Supported {
-    pub const NONE: Supported = Supported { log: LogPosition { term: u64::MAX, index: u64::MAX }, after_term: u64::MAX };
+impl SupportedCandidates {
+    pub const NONE: SupportedCandidates =
+        SupportedCandidates { log: LogPosition { term: u64::MAX, index: u64::MAX }, after_term: u64::MAX };
 }
 
-impl Consensus {
-    pub fn supported(&self) -> Supported {
+impl RaftNode {
+    pub fn supported(&self) -> SupportedCandidates {
         self.supported
     }
 
-    pub fn support(&mut self, supported: Supported) {
+    pub fn support(&mut self, supported: SupportedCandidates) {
         if std::mem::replace(&mut self.supported, supported) != supported {
             self.campaign_if_alone();
         }
@@ -90,7 +91,7 @@ impl Consensus {
     /// another node. The other members must not mistake the clone's messages for messages of the original.
     pub(super) fn may_send(&self, message: &Message) -> bool {
         match message.get_msg_type() {
-            MessageType::MsgRequestPreVote => self.supported != Supported::NONE,
+            MessageType::MsgRequestPreVote => self.supported != SupportedCandidates::NONE,
             MessageType::MsgAppend | MessageType::MsgSnapshot => !self.is_suspended(message.to),
             _ => true,
         }
@@ -129,7 +130,7 @@ impl Consensus {
     /// Without an answer, the candidate would ask for the same term for ever. If it has the longest log, the group would then never elect a
     /// leader.
     fn tell_term(&mut self, request: &Message) {
-        if request.get_msg_type() == MessageType::MsgRequestPreVote && self.supported != Supported::NONE {
+        if request.get_msg_type() == MessageType::MsgRequestPreVote && self.supported != SupportedCandidates::NONE {
             self.reject(MessageType::MsgRequestPreVoteResponse, request.from, self.term(), &[]);
         }
     }
@@ -177,15 +178,16 @@ impl Consensus {
 mod tests {
     use super::*;
     use crate::logic::raft::{TickTimings, originate};
-    use disco_model::io::Restored;
+    use disco_model::io::StoredState;
 
     #[test]
     fn a_candidate_for_a_term_in_which_this_member_may_have_voted_learns_that_term() {
         let batch = originate(MemberId(1), 5, 5, Default::default());
-        let restored = Restored { member: Some(MemberId(1)), snapshot: batch.snapshot, entries: Vec::new(), hard_state: batch.hard_state };
+        let restored =
+            StoredState { member: Some(MemberId(1)), snapshot: batch.snapshot, entries: Vec::new(), hard_state: batch.hard_state };
         let timings = TickTimings { heartbeat: 1, election_min: 10, election_max: 20 };
-        let mut member = Consensus::new(MemberId(1), &restored, timings, 1, 0).expect("the data is consistent");
-        member.supported = Supported { after_term: 5, ..Supported::default() };
+        let mut member = RaftNode::new(MemberId(1), &restored, timings, 1, 0).expect("the data is consistent");
+        member.supported = SupportedCandidates { after_term: 5, ..SupportedCandidates::default() };
         let mut request = Message { to: 1, from: 2, term: 5, log_term: 5, index: 9, ..Message::default() };
         request.set_msg_type(MessageType::MsgRequestPreVote);
         assert!(!member.screen(&mut request));

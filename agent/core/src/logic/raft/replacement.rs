@@ -3,16 +3,16 @@
 //! The leader first suspends the member: it forgets what the member has acknowledged, and exchanges only heartbeats with it. So a snapshot
 //! of all committed entries contains everything that the group relies on this member for. The member keeps its seat, term and vote.
 
-use super::{Consensus, Outgoing, codec::encode, snapshot_meta};
+use super::{OutgoingMessage, RaftNode, codec::encode, snapshot_meta};
 use disco_model::{
     base::ids::MemberId,
-    io::{Batch, Seat, SnapshotRecord},
+    io::{RaftSeat, SnapshotRecord, StorageBatch},
     query::LogPosition,
 };
 use raft::eraftpb::{HardState, Message, MessageType};
 use std::sync::Arc;
 
-impl Consensus {
+impl RaftNode {
     pub(crate) fn position_of(&self, index: u64) -> Option<LogPosition> {
         Some(LogPosition { term: self.term_at(index)?, index })
     }
@@ -51,24 +51,24 @@ impl Consensus {
     }
 
     /// The snapshot that replaces the data of one incarnation of a member. `state` must contain all committed entries.
-    pub(crate) fn replacement(&self, to: MemberId, incarnation: u64, state: Vec<u8>) -> Option<Outgoing> {
+    pub(crate) fn replacement(&self, to: MemberId, incarnation: u64, state: Vec<u8>) -> Option<OutgoingMessage> {
         let at = self.position_of(self.node.raft.raft_log.applied())?;
         let context = incarnation.to_be_bytes().to_vec();
         let mut message = Message { to: to.0, from: self.member.0, term: self.term(), context, ..Message::default() };
         message.set_msg_type(MessageType::MsgSnapshot);
         *message.mut_snapshot().mut_metadata() = snapshot_meta(at.index, at.term, &self.node.store().conf);
-        Some(Outgoing::Snapshot { to, message: encode(&message), data: Arc::new(state) })
+        Some(OutgoingMessage::Snapshot { to, message: encode(&message), data: Arc::new(state) })
     }
 
     /// The batch that stores a replacement. `None` if the message is late: this member may have acknowledged newer entries since.
-    pub(super) fn replacing_batch(&self, message: &Message, incarnation: u64, data: Vec<u8>) -> Option<Batch> {
+    pub(super) fn replacing_batch(&self, message: &Message, incarnation: u64, data: Vec<u8>) -> Option<StorageBatch> {
         if message.context != incarnation.to_be_bytes() || message.term != self.term() || self.leader() != Some(MemberId(message.from)) {
             return None;
         }
         let meta = message.get_snapshot().get_metadata();
-        Some(Batch {
+        Some(StorageBatch {
             sets_aside: true,
-            seat: Some(Seat::Take(self.member)),
+            seat: Some(RaftSeat::Take(self.member)),
             snapshot: Some(SnapshotRecord { index: meta.index, meta: encode(meta), data: Arc::new(data), reset_log: true }),
             entries: Vec::new(),
             hard_state: Some(encode(&HardState { commit: meta.index, ..self.node.raft.hard_state() })),

@@ -1,10 +1,10 @@
 //! Read-only access to the data of raft-rs.
 
-use super::{Consensus, Membership};
+use super::{Membership, RaftNode};
 use disco_model::base::{ids::MemberId, limits::TICK_MS};
 use raft::{GetEntriesContext, ProgressState, StateRole, eraftpb::EntryType};
 
-impl Consensus {
+impl RaftNode {
     /// The number of the newest batch.
     pub fn number(&self) -> u64 {
         self.number

@@ -15,7 +15,7 @@ const IDLE_MS: u64 = 5_000;
 const IDLE_ENTRIES: u64 = 256;
 
 #[derive(Default)]
-pub(super) struct Applied {
+pub(super) struct AppliedLog {
     index: u64,
     /// When the newest entry was applied.
     at: u64,
@@ -23,7 +23,7 @@ pub(super) struct Applied {
     checked: Option<(u64, u64)>,
 }
 
-impl Applied {
+impl AppliedLog {
     pub(super) fn index(&self) -> u64 {
         self.index
     }

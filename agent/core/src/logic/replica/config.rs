@@ -1,8 +1,8 @@
 //! Configuration of a replica: its node's identity, what its build understands, and its timings.
 
 use crate::logic::{
-    plan::Pace,
-    state::{Outcome, State},
+    plan::ProviderPolling,
+    state::{CommandOutcome, State},
 };
 use disco_model::{
     base::{
@@ -21,9 +21,9 @@ use disco_model::{
     command::{KINDS_KNOWN, Proposal},
     io::Keyring,
     network::certificate::CertificateAuthority,
-    projects::deploy::Source,
+    projects::deploy::DeploySource,
     query::ManagerAddress,
-    services::task::Orders,
+    services::task::NodeOrders,
 };
 use std::collections::BTreeMap;
 
@@ -50,11 +50,11 @@ pub struct Config {
     /// The addresses to which this node sends reports while it knows no manager.
     pub seeds: Vec<ManagerAddress>,
     /// The last orders (the tasks to run) that the node got from a leader, as stored in the data directory.
-    pub assignment: Option<Orders>,
+    pub assignment: Option<NodeOrders>,
     /// Whether this node's provider can launch machines.
     pub has_provider: bool,
     /// How often that provider may be asked for its machines.
-    pub pace: Pace,
+    pub pace: ProviderPolling,
     /// Where the cluster orders certificates if cluster.js names no authority. `None` means that no authority can reach this cluster, so no
     /// certificates are ordered by default.
     pub authority: Option<CertificateAuthority>,
@@ -64,7 +64,7 @@ pub struct Config {
     /// A larger version or declaration is cut into pieces of this size.
     pub piece_bytes: usize,
     pub timings: Timings,
-    pub build: Build,
+    pub build: BuildFeatures,
     /// Set after an upgrade, until the new program is confirmed (`Input::Confirmed`). An unconfirmed program may compute a wrong state. So
     /// this node leads only if no other node can. It also writes no snapshot, because a wrong snapshot would survive a rollback to the
     /// previous program.
@@ -75,8 +75,8 @@ pub struct Config {
     pub task_users: TaskUsers,
     /// The kernel's memory controller is off.
     pub lacks_memory_controller: bool,
-    pub offer: disco_model::cluster::share::Offer,
-    /// The rule of the machine's time zone (see `Zone::parse`). An empty rule means UTC.
+    pub offer: disco_model::cluster::share::ShareOffer,
+    /// The rule of the machine's time zone (see `ZoneRules::parse`). An empty rule means UTC.
     pub time_zone: String,
     /// See `NodeRecord::architecture`.
     pub architecture: String,
@@ -84,21 +84,21 @@ pub struct Config {
 }
 
 /// Makes a deploy certificate. The same arguments give the same bytes. `None`: the key is not that of the CA.
-type SignDeploy = fn(ca_key: &[u8], ca: &[u8], public_key: &[u8], source: &Source, stamp_ms: u64) -> Option<Vec<u8>>;
+type SignDeploy = fn(ca_key: &[u8], ca: &[u8], public_key: &[u8], source: &DeploySource, stamp_ms: u64) -> Option<Vec<u8>>;
 
 /// Which log commands this build of the program understands, and how it applies them. `discod` always uses the default. Tests also simulate
 /// older builds, and builds that apply commands wrongly.
 #[derive(Clone, Copy, Debug)]
-pub struct Build {
+pub struct BuildFeatures {
     /// The newest kind of command that this build understands.
     pub kinds_known: u32,
     /// Like `State::apply`. The numbers are the log entry's index and term.
-    pub apply: fn(&mut State, u64, u64, Proposal) -> (u64, Outcome),
+    pub apply: fn(&mut State, u64, u64, Proposal) -> (u64, CommandOutcome),
 }
 
-impl Default for Build {
-    fn default() -> Build {
-        Build { kinds_known: KINDS_KNOWN, apply: State::apply }
+impl Default for BuildFeatures {
+    fn default() -> BuildFeatures {
+        BuildFeatures { kinds_known: KINDS_KNOWN, apply: State::apply }
     }
 }
 
@@ -109,7 +109,7 @@ impl Config {
     }
 }
 
-impl Build {
+impl BuildFeatures {
     /// # Errors
     /// The bytes are malformed, or the command is of a newer kind.
     pub(super) fn read(&self, bytes: &[u8]) -> Result<Proposal, DecodeError> {

@@ -1,38 +1,38 @@
 //! The work of the leader: it observes, plans, proposes the planned commands and makes the planned calls.
 //!
-//! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader does
+//! A term begins with the entry `LeaderState`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader does
 //! not plan yet.
 
 use super::{
     Config, Replica,
     cluster::{
-        backup::Uploads,
+        backup::BackupUploads,
         node_description::{own_description, own_update},
-        old_data::OldData,
+        old_data::OutdatedNodes,
         own_seat::OwnSeat,
-        state_mismatches::Verdicts,
+        state_mismatches::StateMismatches,
     },
     config::authority,
     machines::launch::launch_request,
     outbox::Outbox,
-    proposals::{Refusal, forget_clients},
-    reports::Allowances,
-    volumes::copies::Ordered,
+    proposals::{ProposeError, forget_clients},
+    reports::ReportRateLimits,
+    volumes::copies::PendingCopyOrder,
 };
 use crate::logic::{
     notices::Notices,
     plan,
-    plan::{Call, CallKey, Decision, Known, Observed, PlanInput},
+    plan::{CallKey, Decision, LeaderObservations, PlanInput, PlannedCall, RecordedInstance},
     state::State,
 };
 use disco_model::{
     base::ids::{MemberId, NodeId},
     cluster::node::{NodeRecord, NodeState, TaskUsers},
     command::Command,
-    io::{Effect, Level, Provided, ProviderCall},
+    io::{Effect, LogLevel, ProviderCall, ProviderResult},
     machines::{
         instance::{InstanceDesired, InstanceState},
-        load::Counters,
+        load::LoadCounters,
     },
     network::table::NetworkLimit,
     services::runner::OldProcess,
@@ -50,14 +50,14 @@ const NODES_WITHOUT_PAUSE: usize = 16;
 /// A node that sent a message within this time is alive, even if the provider's list omits its instance.
 const HEARD_RECENTLY_MS: u64 = 2_000;
 
-pub(super) struct Leading {
+pub(super) struct LeaderState {
     term: u64,
     /// When this node became the leader.
     pub(super) since: u64,
-    pub(super) old_data: OldData,
-    pub(super) verdicts: Verdicts,
-    pub(super) observed: Observed,
-    /// Log index of this term's `Leading` entry: planning begins once it is applied.
+    pub(super) old_data: OutdatedNodes,
+    pub(super) verdicts: StateMismatches,
+    pub(super) observed: LeaderObservations,
+    /// Log index of this term's `LeaderState` entry: planning begins once it is applied.
     begins_at: Option<u64>,
     /// Log index of this leader's newest proposal: the next plan waits until it is applied.
     proposed_to: u64,
@@ -67,7 +67,7 @@ pub(super) struct Leading {
     /// Log index of the newest `ClockSetBack` entry: other commands are not proposed until that entry is applied.
     set_back_at: u64,
     /// How many more log entries the reports of other nodes may cause.
-    pub(super) allowances: Allowances,
+    pub(super) allowances: ReportRateLimits,
     /// Nodes that are configured with labels that their token does not allow, each with the reason as text.
     pub(super) refused_labels: BTreeMap<NodeId, String>,
     /// What the other nodes have reported; no list is empty.
@@ -80,23 +80,23 @@ pub(super) struct Leading {
     /// Commands that other modules asked for. The next plan proposes them.
     queued: Vec<Command>,
     pub(super) notices: Notices,
-    pub(super) uploads: Uploads,
+    pub(super) uploads: BackupUploads,
     /// By the number in their `CallKey::CopyVolume`.
-    pub(super) copy_orders: BTreeMap<u64, Ordered>,
+    pub(super) copy_orders: BTreeMap<u64, PendingCopyOrder>,
 }
 
-impl Leading {
-    fn new(term: u64, set_back_at: u64, config: &Config, now: u64) -> Leading {
-        let mut observed = Observed::new(now);
+impl LeaderState {
+    fn new(term: u64, set_back_at: u64, config: &Config, now: u64) -> LeaderState {
+        let mut observed = LeaderObservations::new(now);
         observed.pace = config.pace;
         observed.runs_tasks_as(config.node, config.task_users);
-        Leading {
+        LeaderState {
             term,
             since: now,
-            old_data: OldData::default(),
-            verdicts: Verdicts::default(),
+            old_data: OutdatedNodes::default(),
+            verdicts: StateMismatches::default(),
             observed,
-            uploads: Uploads::default(),
+            uploads: BackupUploads::default(),
             copy_orders: BTreeMap::new(),
             begins_at: None,
             proposed_to: 0,
@@ -104,7 +104,7 @@ impl Leading {
             planned_at: 0,
             pause_ms: 0,
             set_back_at,
-            allowances: Allowances::default(),
+            allowances: ReportRateLimits::default(),
             refused_labels: BTreeMap::new(),
             old_processes: BTreeMap::new(),
             network_limits: BTreeMap::new(),
@@ -154,23 +154,30 @@ impl Leading {
     }
 
     /// Records the provider's answer to a call about machines. `began`: when the call began.
-    fn record_provided(&mut self, (key, began): (CallKey, u64), outcome: Provided, known: &[Known], now: u64, outbox: &mut Outbox) {
+    fn record_provided(
+        &mut self,
+        (key, began): (CallKey, u64),
+        outcome: ProviderResult,
+        known: &[RecordedInstance],
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
         let observed = &mut self.observed;
         match (key, outcome) {
-            (_, Provided::Disk(_)) => {}
-            (_, Provided::Launched { operation, id, address }) => {
+            (_, ProviderResult::Disk(_)) => {}
+            (_, ProviderResult::Launched { operation, id, address }) => {
                 observed.succeeded(key);
                 observed.launch_worked();
                 let found = observed.find(operation);
                 (found.id, found.address, found.state) = (Some(id), address, Some(InstanceState::Running));
                 found.problem.clear();
             }
-            (_, Provided::Described(seen)) => {
+            (_, ProviderResult::Described(seen)) => {
                 observed.succeeded(key);
                 observed.described(&seen, known, began);
             }
-            (CallKey::Terminate(operation), Provided::Done) => observed.find(operation).state = Some(InstanceState::Terminated),
-            (CallKey::Start(operation), Provided::Done) => {
+            (CallKey::Terminate(operation), ProviderResult::Done) => observed.find(operation).state = Some(InstanceState::Terminated),
+            (CallKey::Start(operation), ProviderResult::Done) => {
                 // Back off as after a failure, because the machine may not come up. `heard` clears the back-off when the node sends a
                 // message.
                 observed.back_off(key, now);
@@ -178,13 +185,13 @@ impl Leading {
                 found.state = Some(InstanceState::Pending);
                 found.problem.clear();
             }
-            (CallKey::Stop(_), Provided::Done) => observed.back_off(key, now),
-            (_, Provided::Attached(attached)) => {
+            (CallKey::Stop(_), ProviderResult::Done) => observed.back_off(key, now),
+            (_, ProviderResult::Attached(attached)) => {
                 observed.succeeded(key);
                 observed.attachment.succeeded(attached, now);
             }
-            (_, Provided::Done) => observed.succeeded(key),
-            (key, Provided::Failed { why, final_ }) => {
+            (_, ProviderResult::Done) => observed.succeeded(key),
+            (key, ProviderResult::Failed { why, final_ }) => {
                 observed.back_off(key, now);
                 if key == CallKey::Attach {
                     observed.attachment.failed(why.clone());
@@ -206,7 +213,7 @@ impl Leading {
                         _ => {}
                     }
                 }
-                outbox.log(Level::Warn, format!("the provider's call {key:?} failed: {why}"));
+                outbox.log(LogLevel::Warn, format!("the provider's call {key:?} failed: {why}"));
             }
         }
     }
@@ -259,13 +266,13 @@ impl Replica {
         if self.leading.take().is_some() {
             self.fail_all("this node is no longer the leader");
             self.outbox.push(Effect::LeaveRepositories);
-            self.outbox.log(Level::Info, "this node is no longer the leader".into());
+            self.outbox.log(LogLevel::Info, "this node is no longer the leader".into());
         }
         let Some(term) = term else { return };
-        self.outbox.log(Level::Info, format!("this node is the leader in term {term}"));
+        self.outbox.log(LogLevel::Info, format!("this node is the leader in term {term}"));
         self.time.restart_measurement();
         let set_back_at = self.seat.unapplied(|command| matches!(command, Command::ClockSetBack(_)), self.applied.index()).unwrap_or(0);
-        self.leading = Some(Leading::new(term, set_back_at, &self.config, self.now.mono));
+        self.leading = Some(LeaderState::new(term, set_back_at, &self.config, self.now.mono));
     }
 
     /// Runs the plan if it is due. Returns true if something was proposed.
@@ -362,9 +369,9 @@ impl Replica {
                     }
                     // This is a bug in the plan. The plan must check `State::allows` first, because otherwise it plans the same command
                     // again and again.
-                    Err(Refusal::NotYet) => {
+                    Err(ProposeError::NotYet) => {
                         self.outbox.log(
-                            Level::Error,
+                            LogLevel::Error,
                             format!("internal error: the plan contains a command of kind {kind}, which the cluster does not allow yet"),
                         );
                         false
@@ -376,7 +383,7 @@ impl Replica {
                 let Some(consensus) = self.seat.consensus_mut() else { return false };
                 let accepted = consensus.propose_change(&change).is_ok();
                 if accepted {
-                    self.outbox.log(Level::Info, format!("proposed the membership change {change:?}"));
+                    self.outbox.log(LogLevel::Info, format!("proposed the membership change {change:?}"));
                 }
                 accepted
             }
@@ -394,61 +401,61 @@ impl Replica {
         }
     }
 
-    pub(super) fn call(&mut self, call: Call) {
-        let silent = if call == Call::Describe { self.with_plan_input(plan::silent_machines) } else { None };
+    pub(super) fn call(&mut self, call: PlannedCall) {
+        let silent = if call == PlannedCall::Describe { self.with_plan_input(plan::silent_machines) } else { None };
         let Some(leading) = &mut self.leading else { return };
         let address = |state: &crate::logic::state::State, node: NodeId| state.nodes.get(&node).map(|n| n.address.clone());
         let provide = match &call {
-            Call::AddMember { node, member } => {
+            PlannedCall::AddMember { node, member } => {
                 let (Some(address), Some(keyring)) = (address(&self.state, *node), self.config.keyring.clone()) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
                 return self.outbox.push(Effect::AddMember { node: *node, address, member: *member, keyring });
             }
-            Call::RemoveMember { node, member } => {
+            PlannedCall::RemoveMember { node, member } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
                 return self.outbox.push(Effect::RemoveMember { node: *node, address, member: *member });
             }
-            Call::Measure(nodes) => {
+            PlannedCall::Measure(nodes) => {
                 let id = leading.observed.begin(call.key(), self.now.mono);
                 return self.outbox.push(Effect::Measure { id: leading.call_id(id), nodes: nodes.clone() });
             }
-            Call::Test { node } => {
+            PlannedCall::Test { node } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
                 return self.outbox.push(Effect::Test { node: *node, address });
             }
-            Call::DeleteVolume { node, name, number } => {
+            PlannedCall::DeleteVolume { node, name, number } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
                 return self.outbox.push(Effect::DeleteVolume { node: *node, address, name: name.clone(), number: *number });
             }
-            Call::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
-            Call::Prune(repository) => return self.prune(*repository).unwrap_or_default(),
-            Call::StopPruning(_) => {
+            PlannedCall::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
+            PlannedCall::Prune(repository) => return self.prune(*repository).unwrap_or_default(),
+            PlannedCall::StopPruning(_) => {
                 leading.observed.end_key(call.key());
                 self.outbox.push(Effect::StopPruning);
                 return self.plan_soon();
             }
-            Call::LookAtPaths { node, paths } => {
+            PlannedCall::LookAtPaths { node, paths } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
                 return self.outbox.push(Effect::LookAtPaths { node: *node, address, paths: paths.clone() });
             }
-            Call::DeleteFromBucket(repository) => return self.delete_from_bucket(*repository),
-            Call::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
-            Call::Disk(_, call) => ProviderCall::Disk(call.clone()),
-            Call::Certificate(step) => return self.ask_authority(step),
-            Call::Dns { name, addresses } => return self.set_dns(name.clone(), addresses.clone()),
-            Call::Launch(operation) => match launch_request(*operation, &self.state, &self.config) {
+            PlannedCall::DeleteFromBucket(repository) => return self.delete_from_bucket(*repository),
+            PlannedCall::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
+            PlannedCall::Disk(_, call) => ProviderCall::Disk(call.clone()),
+            PlannedCall::Certificate(step) => return self.ask_authority(step),
+            PlannedCall::Dns { name, addresses } => return self.set_dns(name.clone(), addresses.clone()),
+            PlannedCall::Launch(operation) => match launch_request(*operation, &self.state, &self.config) {
                 Some(request) => ProviderCall::Launch(request),
                 None => return,
             },
-            Call::Describe => ProviderCall::Describe { silent: silent.unwrap_or_default() },
-            Call::Start { id, .. } => ProviderCall::Start { id: id.clone() },
-            Call::Stop { id, .. } => ProviderCall::Stop { id: id.clone() },
-            Call::Terminate { id, .. } | Call::EndTwin { id, .. } => ProviderCall::Terminate { id: id.clone() },
-            Call::Attach { ids, address } => ProviderCall::Attach { ids: ids.clone(), address: address.clone() },
+            PlannedCall::Describe => ProviderCall::Describe { silent: silent.unwrap_or_default() },
+            PlannedCall::Start { id, .. } => ProviderCall::Start { id: id.clone() },
+            PlannedCall::Stop { id, .. } => ProviderCall::Stop { id: id.clone() },
+            PlannedCall::Terminate { id, .. } | PlannedCall::EndTwin { id, .. } => ProviderCall::Terminate { id: id.clone() },
+            PlannedCall::Attach { ids, address } => ProviderCall::Attach { ids: ids.clone(), address: address.clone() },
         };
         let Some(leading) = &mut self.leading else { return };
         let id = leading.observed.begin(call.key(), self.now.mono);
@@ -456,14 +463,14 @@ impl Replica {
         self.outbox.push(Effect::Provide { id: leading.call_id(id), call: provide, script });
     }
 
-    pub(super) fn handle_provided(&mut self, id: u64, outcome: Provided) {
+    pub(super) fn handle_provided(&mut self, id: u64, outcome: ProviderResult) {
         let now = self.now.mono;
         let known = known_instances(&self.state, &self.config, self.leading.as_ref(), self.now.mono);
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
         let Some((key, began)) = leading.observed.end(id & 0xffff_ffff) else { return };
         leading.plan_soon = true;
         match (key, outcome) {
-            (CallKey::Disk(..) | CallKey::Disks, outcome) | (_, outcome @ Provided::Disk(_)) => self.handle_disk_answer(key, outcome),
+            (CallKey::Disk(..) | CallKey::Disks, outcome) | (_, outcome @ ProviderResult::Disk(_)) => self.handle_disk_answer(key, outcome),
             (key, outcome) => leading.record_provided((key, began), outcome, &known, now, &mut self.outbox),
         }
     }
@@ -476,7 +483,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn handle_measured(&mut self, id: u64, nodes: BTreeMap<NodeId, Counters>) {
+    pub(super) fn handle_measured(&mut self, id: u64, nodes: BTreeMap<NodeId, LoadCounters>) {
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
         if leading.observed.end(id & 0xffff_ffff).is_some() {
             leading.observed.gauges.measured(&self.state, nodes, self.now.mono);
@@ -582,7 +589,7 @@ impl Replica {
     }
 }
 
-fn known_instances(state: &State, config: &Config, leading: Option<&Leading>, now: u64) -> Vec<Known> {
+fn known_instances(state: &State, config: &Config, leading: Option<&LeaderState>, now: u64) -> Vec<RecordedInstance> {
     let Some(leading) = leading else { return Vec::new() };
     let was_heard = |node: NodeId| {
         let recently = leading.observed.heard_at(node) + HEARD_RECENTLY_MS > now;
@@ -590,7 +597,7 @@ fn known_instances(state: &State, config: &Config, leading: Option<&Leading>, no
     };
     let alive = state.instances.values().filter(|i| !i.ended());
     alive
-        .map(|i| Known {
+        .map(|i| RecordedInstance {
             operation: i.operation,
             id: i.id.clone(),
             expected: i.node.is_some_and(was_heard) || i.id.is_none() && i.desired != InstanceDesired::Terminated,

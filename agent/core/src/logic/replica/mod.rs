@@ -51,31 +51,32 @@ mod volumes;
 use super::{
     clock::ClusterClock,
     plan::CallKey,
-    raft::{Consensus, Content, Output, RaftError, originate},
+    raft::{EntryContent, RaftError, RaftNode, RaftOutput, originate},
     state::State,
 };
-use applied_log::Applied;
+use applied_log::AppliedLog;
 use cluster::{
-    access::Trust, ca_rotation::KeyDistribution, contact::Contact, duplicate_nodes::Processes, manager_addresses::Moved, own_seat::OwnSeat,
-    shutdown::Stopping, slow_storage::Disks, stale_members::Returning, state_comparison::Comparing, stranded_nodes::Stranded, time::Time,
+    access::CertificateTrust, ca_rotation::KeyDistribution, contact::LeaderContact, duplicate_nodes::NodeProcesses,
+    manager_addresses::MovedManagers, own_seat::OwnSeat, shutdown::PendingShutdown, slow_storage::DiskLatencies,
+    stale_members::StaleMemberCheck, state_comparison::StateComparison, stranded_nodes::StrandedNodes, time::ClockTracker,
 };
-pub use config::{Build, Config, Genesis, Timings};
+pub use config::{BuildFeatures, Config, Genesis, Timings};
 use disco_model::{
     base::{
         codec::DecodeError,
         ids::{MemberId, Now},
     },
-    command::Joiner,
-    io::{Effect, Input, Level, Restored},
+    command::JoiningNode,
+    io::{Effect, Input, LogLevel, StoredState},
     query::Request,
 };
-use leader::Leading;
-use notices::Outage;
+use leader::LeaderState;
+use notices::LeaderOutage;
 use outbox::Outbox;
-use projects::scripting::Scripting;
-use reads::Reads;
-use requests::Writes;
-use services::tasks::Tasks;
+use projects::scripting::HookScheduler;
+use reads::PendingReads;
+use requests::PendingWrites;
+use services::tasks::NodeTasks;
 use std::sync::Arc;
 
 /// The hint for a node whose program is too old to read its log.
@@ -96,71 +97,71 @@ pub struct Replica {
     config: Config,
     now: Now,
     state: State,
-    applied: Applied,
-    time: Time,
+    applied: AppliedLog,
+    time: ClockTracker,
     seat: OwnSeat,
-    leading: Option<Leading>,
+    leading: Option<LeaderState>,
     pending: Pending,
-    contact: Contact,
+    contact: LeaderContact,
     monitors: Monitors,
-    trust: Trust,
-    tasks: Tasks,
-    script: Scripting,
-    stopping: Option<Stopping>,
+    trust: CertificateTrust,
+    tasks: NodeTasks,
+    script: HookScheduler,
+    stopping: Option<PendingShutdown>,
     outbox: Outbox,
 }
 
 /// The requests that wait for their answer.
 #[derive(Default)]
 struct Pending {
-    writes: Writes,
-    reads: Reads,
+    writes: PendingWrites,
+    reads: PendingReads,
     key_distribution: Option<KeyDistribution>,
 }
 
 impl Pending {
     fn forget_requests(&mut self) {
-        self.writes = Writes::default();
-        self.reads = Reads::default();
+        self.writes = PendingWrites::default();
+        self.reads = PendingReads::default();
     }
 }
 
 /// The parts that each detect one kind of trouble with this node or with other nodes.
 struct Monitors {
-    disks: Disks,
-    processes: Processes,
-    moved: Moved,
-    returning: Returning,
-    outage: Outage,
-    comparing: Comparing,
-    stranded: Stranded,
+    disks: DiskLatencies,
+    processes: NodeProcesses,
+    moved: MovedManagers,
+    returning: StaleMemberCheck,
+    outage: LeaderOutage,
+    comparing: StateComparison,
+    stranded: StrandedNodes,
 }
 
 impl Replica {
     /// # Errors
     /// The stored data cannot be read or is inconsistent: the node must not start from it.
-    pub fn new(mut config: Config, restored: Restored, seed: u64, now: Now) -> Result<Replica, StartError> {
+    pub fn new(mut config: Config, restored: StoredState, seed: u64, now: Now) -> Result<Replica, StartError> {
         let mut replica = Replica {
             now,
             state: State::default(),
-            applied: Applied::default(),
-            time: Time::new(now.mono),
+            applied: AppliedLog::default(),
+            time: ClockTracker::new(now.mono),
             seat: OwnSeat::new(seed, now.mono),
             leading: None,
             pending: Pending::default(),
-            contact: Contact::new(now.mono),
+            contact: LeaderContact::new(now.mono),
             monitors: Monitors {
-                disks: Disks::default(),
-                processes: Processes::default(),
-                moved: Moved::default(),
-                returning: Returning::default(),
-                comparing: Comparing::default(),
-                stranded: Stranded::default(),
-                outage: Outage::new(config.timings.notice_after_ms),
+                disks: DiskLatencies::default(),
+                processes: NodeProcesses::default(),
+                moved: MovedManagers::default(),
+                returning: StaleMemberCheck::default(),
+                comparing: StateComparison::default(),
+                stranded: StrandedNodes::default(),
+                outage: LeaderOutage::new(config.timings.notice_after_ms),
             },
-            trust: Trust::default(),
-            tasks: Tasks::new(config.assignment.take(), now.mono + config.timings.alone_after_ms),
-            script: Scripting::default(),
+            trust: CertificateTrust::default(),
+            tasks: NodeTasks::new(config.assignment.take(), now.mono + config.timings.alone_after_ms),
+            script: HookScheduler::default(),
             stopping: None,
             outbox: Outbox::default(),
             config,
@@ -181,14 +182,14 @@ impl Replica {
         Ok(replica)
     }
 
-    fn resume(&mut self, member: MemberId, restored: &Restored) -> Result<(), StartError> {
+    fn resume(&mut self, member: MemberId, restored: &StoredState) -> Result<(), StartError> {
         self.seat.resume(member, restored, &self.config)?;
         if let Some(snapshot) = &restored.snapshot {
             self.state = State::decode(&snapshot.data).map_err(StartError::Snapshot)?;
             self.applied.set_index(snapshot.index);
         }
         *self.time.clock_mut() = ClusterClock::new(self.applied.index(), self.state.stamp_ms, self.now.mono);
-        self.monitors.returning = Returning::default();
+        self.monitors.returning = StaleMemberCheck::default();
         self.monitors.returning.ask(self.now.mono);
         self.contact.report_at_once();
         Ok(())
@@ -310,7 +311,7 @@ impl Replica {
             self.tasks.deadline(),
             self.script.deadline(&self.state, self.now.mono),
             self.pending.writes.deadline(),
-            self.stopping.as_ref().map(Stopping::deadline),
+            self.stopping.as_ref().map(PendingShutdown::deadline),
         ] {
             due = due.min(candidate.unwrap_or(u64::MAX));
         }
@@ -328,7 +329,7 @@ impl Replica {
     }
 
     /// This node's membership in the Raft group, if it has one.
-    pub fn consensus(&self) -> Option<&Consensus> {
+    pub fn consensus(&self) -> Option<&RaftNode> {
         self.seat.consensus()
     }
 
@@ -371,7 +372,7 @@ impl Replica {
         }
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn carry_out(&mut self, output: RaftOutput) {
         self.send(output.send);
         if let Some((number, batch)) = output.persist {
             self.seat.persist(number, batch, &mut self.outbox);
@@ -382,7 +383,7 @@ impl Replica {
                     self.state = state;
                     self.applied.set_index(index);
                     self.time.clock_mut().restored(index, self.state.stamp_ms, self.now.mono);
-                    self.outbox.log(Level::Info, format!("installed the leader's snapshot of log entry {index} ({} bytes)", data.len()));
+                    self.outbox.log(LogLevel::Info, format!("installed the leader's snapshot of log entry {index} ({} bytes)", data.len()));
                     self.tasks.orders_changed();
                 }
                 Err(error) => return self.outbox.stop(true, format!("the leader's snapshot cannot be read: {error}")),
@@ -392,7 +393,7 @@ impl Replica {
         for entry in output.committed {
             self.applied.set_index(entry.index);
             match entry.content {
-                Content::Command(bytes) => match self.config.build.read(&bytes) {
+                EntryContent::Command(bytes) => match self.config.build.read(&bytes) {
                     Ok(proposal) => self.apply(entry.index, entry.term, proposal),
                     Err(error) => {
                         return self.outbox.stop(
@@ -401,14 +402,14 @@ impl Replica {
                         );
                     }
                 },
-                Content::Membership { group, has_new_voters } => {
+                EntryContent::Membership { group, has_new_voters } => {
                     self.state.seats_taken(|m| group.contains(m));
                     if has_new_voters {
                         self.state.voters_changed(&group.voters);
                     }
                     self.pending.writes.lost_write(entry.index, &mut self.outbox);
                 }
-                Content::Empty => self.pending.writes.lost_write(entry.index, &mut self.outbox),
+                EntryContent::Empty => self.pending.writes.lost_write(entry.index, &mut self.outbox),
             }
         }
         self.pending.reads.confirmed(output.reads);
@@ -427,8 +428,8 @@ impl Replica {
     }
 }
 
-fn as_joiner(config: &Config) -> Joiner {
-    Joiner {
+fn as_joiner(config: &Config) -> JoiningNode {
+    JoiningNode {
         id: config.node,
         name: config.name.clone(),
         address: config.address.clone(),

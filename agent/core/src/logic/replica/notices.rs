@@ -8,22 +8,22 @@ use crate::logic::{notices::Notices, plan};
 use disco_model::{
     cluster::{
         notice,
-        notice::{Line, Posted},
+        notice::{NoticeLine, PostedProblems},
     },
     command::Command,
-    io::{Effect, Level},
+    io::{Effect, LogLevel},
     problem::Problem,
 };
 
 /// What this process has posted about its missing leader. It is not stored, because no log entry can be written without a leader.
-pub(super) struct Outage {
+pub(super) struct LeaderOutage {
     notices: Notices,
-    posted: Posted,
+    posted: PostedProblems,
 }
 
-impl Outage {
-    pub(super) fn new(after_ms: u64) -> Outage {
-        Outage { notices: Notices::new(after_ms), posted: Posted::new() }
+impl LeaderOutage {
+    pub(super) fn new(after_ms: u64) -> LeaderOutage {
+        LeaderOutage { notices: Notices::new(after_ms), posted: PostedProblems::new() }
     }
 }
 
@@ -35,8 +35,9 @@ impl Replica {
         let Some(url) = self.state.settings.notify.as_ref().filter(|_| is_wanted && self.monitors.outage.notices.is_due(now)) else {
             return;
         };
-        let problem = self.leaderless().map(|why| Line::new(format!("node {name} leaderless"), format!("{name} has no leader: {why}")));
-        let Outage { notices, posted } = &mut self.monitors.outage;
+        let problem =
+            self.leaderless().map(|why| NoticeLine::new(format!("node {name} leaderless"), format!("{name} has no leader: {why}")));
+        let LeaderOutage { notices, posted } = &mut self.monitors.outage;
         if let Some(new) = notices.unrecorded() {
             *posted = new.clone();
         }
@@ -60,7 +61,7 @@ impl Replica {
             return;
         }
         let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
-        let problems = self.problems(&unplaced).iter().map(Line::from).collect();
+        let problems = self.problems(&unplaced).iter().map(NoticeLine::from).collect();
         let (Some(leading), Some(url)) = (&mut self.leading, &self.state.settings.notify) else { return };
         let posted = self.state.noticed.as_ref();
         leading.notices.look(problems, posted, now);
@@ -82,14 +83,14 @@ impl Replica {
         let now = self.now.mono;
         if let Ok(number) = u32::try_from(id) {
             if let Err(why) = &outcome {
-                self.outbox.log(Level::Warn, format!("cannot post whether this manager has a leader: {why}"));
+                self.outbox.log(LogLevel::Warn, format!("cannot post whether this manager has a leader: {why}"));
             }
             return self.monitors.outage.notices.answered(number, outcome, now);
         }
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
         leading.notices.answered(id as u32, outcome, now);
         if let Some(why) = self.notices_fail() {
-            self.outbox.log(Level::Warn, why.to_string());
+            self.outbox.log(LogLevel::Warn, why.to_string());
         }
         self.record_notice();
     }

@@ -1,8 +1,8 @@
 //! The effects that the drivers have not taken yet. Every part of the replica acts on the outside world through this queue.
 
 use disco_model::{
-    base::ids::Ticket,
-    io::{Effect, Level},
+    base::ids::RequestTicket,
+    io::{Effect, LogLevel},
     query::Answer,
 };
 use std::collections::VecDeque;
@@ -26,15 +26,15 @@ impl Outbox {
         self.effects.pop_front()
     }
 
-    pub(super) fn log(&mut self, level: Level, text: String) {
+    pub(super) fn log(&mut self, level: LogLevel, text: String) {
         self.push(Effect::Log { level, text });
     }
 
-    pub(super) fn reply(&mut self, ticket: Ticket, answer: Answer) {
+    pub(super) fn reply(&mut self, ticket: RequestTicket, answer: Answer) {
         self.push(Effect::Reply { ticket, answer });
     }
 
-    pub(super) fn refuse(&mut self, ticket: Ticket, code: &'static str, why: String) {
+    pub(super) fn refuse(&mut self, ticket: RequestTicket, code: &'static str, why: String) {
         self.reply(ticket, Answer::Refused { code, why, reason: None });
     }
 

@@ -2,7 +2,7 @@
 
 use super::{
     Config, Replica,
-    cluster::{own_seat::OwnSeat, time::Time},
+    cluster::{own_seat::OwnSeat, time::ClockTracker},
 };
 use crate::logic::{
     kinds,
@@ -16,7 +16,7 @@ use disco_model::{
 };
 
 /// Why a command did not become a log entry.
-pub(super) enum Refusal {
+pub(super) enum ProposeError {
     TooLarge(usize),
     /// The state is above its limit, so it must not grow. The text says so.
     NoRoom(String),
@@ -30,37 +30,37 @@ pub(super) enum Refusal {
 pub(super) const NOT_YET: &str = "the upgrade must be finished first: run `disco upgrade --finish`, after which there is no way back";
 
 impl Replica {
-    pub(super) fn propose(&mut self, request: Option<RequestId>, fence: Option<u64>, command: Command) -> Result<(u64, u64), Refusal> {
+    pub(super) fn propose(&mut self, request: Option<RequestId>, fence: Option<u64>, command: Command) -> Result<(u64, u64), ProposeError> {
         let (kind, raises) = (command.kind(), matches!(command, Command::KindsAllow(_)));
         if kind > self.state.kinds_allowed() && !raises {
-            return Err(Refusal::NotYet);
+            return Err(ProposeError::NotYet);
         }
         // Check only members. Other nodes do not read the log, and become members only once they understand the log's commands.
         let in_group = |member| self.seat.consensus().is_some_and(|c| c.membership().contains(member));
         let cannot_read = |n: &&NodeRecord| n.commands_known < kind && n.member.is_some_and(in_group);
         if let Some(old) = self.state.nodes.values().find(cannot_read) {
-            return Err(Refusal::TooOld(old.name.clone()));
+            return Err(ProposeError::TooOld(old.name.clone()));
         }
         if command.adds() {
-            check_room(&self.state, &self.seat).map_err(Refusal::NoRoom)?;
+            check_room(&self.state, &self.seat).map_err(ProposeError::NoRoom)?;
         }
         let stamp_ms = match self.is_setting_clock_back() {
             false => self.time.reading(self.now.mono),
             // The cluster's time is being set back, so other commands must wait. But a new leader needs its `Leading` entry before it can
             // do anything else, so propose that one at once. A timestamp of 0 does not affect the cluster's time.
             true if matches!(command, Command::Leading(_)) => 0,
-            true => return Err(Refusal::Raft(NotProposed::Full)),
+            true => return Err(ProposeError::Raft(NotProposed::Full)),
         };
-        let Some(consensus) = self.seat.consensus_mut() else { return Err(Refusal::Raft(NotProposed::NotLeader)) };
+        let Some(consensus) = self.seat.consensus_mut() else { return Err(ProposeError::Raft(NotProposed::NotLeader)) };
         let (term, size) = (consensus.term(), self.config.piece_bytes);
         let is_cut = may_be_cut(&command) && self.state.allows(kinds::CAPACITY) && codec::encoded_len(&command) > size;
         let commands = if is_cut { into_pieces(&command, size) } else { vec![command] };
         let entries: Vec<_> =
             commands.into_iter().map(|command| codec::encode(&Proposal { stamp_ms, term, request, command, fence })).collect();
         if let Some(entry) = entries.iter().find(|entry| entry.len() > COMMAND_BYTES_MAX) {
-            return Err(Refusal::TooLarge(entry.len()));
+            return Err(ProposeError::TooLarge(entry.len()));
         }
-        let proposed = consensus.propose(entries).map_err(Refusal::Raft)?;
+        let proposed = consensus.propose(entries).map_err(ProposeError::Raft)?;
         // Make no plan until the command that raises the ceiling is applied. Otherwise the plan could give a seat to a node whose program
         // is too old for the new ceiling.
         if let Some(leading) = self.leading.as_mut().filter(|_| raises) {
@@ -81,7 +81,7 @@ impl Replica {
 
 /// Runs on the leader. If the state has little room for new clients, returns a command that forgets the clients whose requests are too
 /// old to be repeated.
-pub(super) fn forget_clients(state: &State, config: &Config, time: &Time, now: u64) -> Option<Command> {
+pub(super) fn forget_clients(state: &State, config: &Config, time: &ClockTracker, now: u64) -> Option<Command> {
     let clients = &state.clients;
     if !state.allows(kinds::ANSWERS_BY_AGE) || clients.len() < config.clients_max / 2 {
         return None;

@@ -3,7 +3,7 @@
 use super::{Config, Replica, cluster::own_seat::OwnSeat, outbox::Outbox};
 use disco_model::{
     base::{
-        ids::{MemberId, NodeId, Now, Ticket},
+        ids::{MemberId, NodeId, Now, RequestTicket},
         limits::{READS_PENDING_MAX, REQUEST_TIMEOUT_MS},
     },
     query::{Answer, Query},
@@ -14,28 +14,28 @@ use disco_model::{
 const ASK_AGAIN_MS: u64 = 500;
 
 struct Read {
-    purpose: Purpose,
+    purpose: ReadPurpose,
     deadline: u64,
 }
 
 /// The reason why a confirmation is needed. See `volumes/leases.rs` for `Lease` and `OwnLease`.
-pub(super) enum Purpose {
-    Query(Ticket, Query),
-    Lease { ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64 },
+pub(super) enum ReadPurpose {
+    Query(RequestTicket, Query),
+    Lease { ticket: RequestTicket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64 },
     OwnLease(Now),
 }
 
 impl Read {
-    fn ticket(&self) -> Option<Ticket> {
+    fn ticket(&self) -> Option<RequestTicket> {
         match self.purpose {
-            Purpose::Query(ticket, _) | Purpose::Lease { ticket, .. } => Some(ticket),
-            Purpose::OwnLease(_) => None,
+            ReadPurpose::Query(ticket, _) | ReadPurpose::Lease { ticket, .. } => Some(ticket),
+            ReadPurpose::OwnLease(_) => None,
         }
     }
 }
 
 #[derive(Default)]
-pub(super) struct Reads {
+pub(super) struct PendingReads {
     /// Reads for which no confirmation has been requested yet.
     waiting: Vec<Read>,
     /// The context of the confirmation that is under way, and when it was requested.
@@ -46,7 +46,7 @@ pub(super) struct Reads {
     contexts: u64,
 }
 
-impl Reads {
+impl PendingReads {
     fn len(&self) -> usize {
         self.waiting.len() + self.confirming.len() + self.confirmed.iter().map(|(_, r)| r.len()).sum::<usize>()
     }
@@ -55,7 +55,7 @@ impl Reads {
         self.waiting.iter().chain(&self.confirming).chain(self.confirmed.iter().flat_map(|(_, reads)| reads))
     }
 
-    pub(super) fn add(&mut self, purpose: Purpose, now: u64) {
+    pub(super) fn add(&mut self, purpose: ReadPurpose, now: u64) {
         self.waiting.push(Read { purpose, deadline: now + REQUEST_TIMEOUT_MS });
     }
 
@@ -63,9 +63,9 @@ impl Reads {
     /// most one waiting request. The limit for pending reads does not apply to lease requests, so that a flood of reads cannot block them.
     pub(super) fn confirms_lease_of(&self, of: Option<NodeId>) -> bool {
         self.all().any(|read| match read.purpose {
-            Purpose::Query(..) => false,
-            Purpose::Lease { node, .. } => of == Some(node),
-            Purpose::OwnLease(_) => of.is_none(),
+            ReadPurpose::Query(..) => false,
+            ReadPurpose::Lease { node, .. } => of == Some(node),
+            ReadPurpose::OwnLease(_) => of.is_none(),
         })
     }
 
@@ -92,7 +92,7 @@ impl Reads {
         all
     }
 
-    pub(super) fn forget(&mut self, ticket: Ticket) {
+    pub(super) fn forget(&mut self, ticket: RequestTicket) {
         self.waiting.retain(|r| r.ticket() != Some(ticket));
         self.confirming.retain(|r| r.ticket() != Some(ticket));
         for (_, reads) in &mut self.confirmed {
@@ -131,7 +131,7 @@ impl Reads {
 }
 
 impl Replica {
-    pub(super) fn handle_read(&mut self, ticket: Ticket, stale: bool, query: Query) {
+    pub(super) fn handle_read(&mut self, ticket: RequestTicket, stale: bool, query: Query) {
         if stale || query == Query::Member {
             let answer = Answer::Read { index: self.applied.index(), view: self.view(&query) };
             return self.outbox.reply(ticket, answer);
@@ -143,7 +143,7 @@ impl Replica {
         if self.pending.reads.len() >= READS_PENDING_MAX {
             return self.outbox.reply(ticket, Answer::Busy);
         }
-        self.pending.reads.add(Purpose::Query(ticket, query), self.now.mono);
+        self.pending.reads.add(ReadPurpose::Query(ticket, query), self.now.mono);
     }
 
     pub(super) fn answer_reads(&mut self) {
@@ -152,12 +152,12 @@ impl Replica {
             self.pending.reads.confirmed.extract_if(.., |(index, _)| *index <= applied).flat_map(|(_, reads)| reads).collect();
         for read in due {
             match read.purpose {
-                Purpose::Query(ticket, query) => {
+                ReadPurpose::Query(ticket, query) => {
                     let answer = Answer::Read { index: applied, view: self.view(&query) };
                     self.outbox.reply(ticket, answer);
                 }
-                Purpose::Lease { ticket, node, leave_seat, wall_ms } => self.grant_lease(ticket, node, leave_seat, wall_ms),
-                Purpose::OwnLease(asked) => self.grant_own_lease(asked),
+                ReadPurpose::Lease { ticket, node, leave_seat, wall_ms } => self.grant_lease(ticket, node, leave_seat, wall_ms),
+                ReadPurpose::OwnLease(asked) => self.grant_own_lease(asked),
             }
         }
     }

@@ -3,7 +3,7 @@
 //! The list is not in the replicated state, and a manager reports only when it has news. So it must know which leader has its list.
 
 #[derive(Debug)]
-pub(super) struct ToldList<T> {
+pub(super) struct ReportedList<T> {
     list: Vec<T>,
     /// Whether the list has changed since a leader got it. After a start, the leader may still have the list of the previous daemon.
     has_changed: bool,
@@ -13,19 +13,19 @@ pub(super) struct ToldList<T> {
     told_in: Option<u64>,
 }
 
-impl<T> Default for ToldList<T> {
+impl<T> Default for ReportedList<T> {
     fn default() -> Self {
-        ToldList { list: Vec::new(), has_changed: false, sent_in: None, told_in: None }
+        ReportedList { list: Vec::new(), has_changed: false, sent_in: None, told_in: None }
     }
 }
 
-impl<T: Clone> ToldList<T> {
+impl<T: Clone> ReportedList<T> {
     pub(super) fn list(&self) -> &[T] {
         &self.list
     }
 
     pub(super) fn set(&mut self, list: Vec<T>) {
-        *self = ToldList { list, has_changed: true, sent_in: None, told_in: None };
+        *self = ReportedList { list, has_changed: true, sent_in: None, told_in: None };
     }
 
     pub(super) fn is_news(&self, term: u64) -> bool {
@@ -52,13 +52,13 @@ impl<T: Clone> ToldList<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::services::runner::{OldProcess, Resident, WhyOld};
+    use disco_model::services::runner::{OldProcess, OldProcessCause, ResidentProcess};
 
     #[test]
     fn each_change_and_each_new_leader_need_one_report() {
-        let mut old = ToldList::default();
+        let mut old = ReportedList::default();
         old.send(1);
-        old.set(vec![OldProcess { role: Resident::Runner, pid: 0, why: WhyOld::NeedsRoot }]);
+        old.set(vec![OldProcess { role: ResidentProcess::Runner, pid: 0, why: OldProcessCause::NeedsRoot }]);
         old.handle_answer();
         assert!(old.is_news(1), "that report had the earlier list");
         old.send(1);

@@ -8,7 +8,7 @@ use super::{
     Replica,
     cluster::{
         contact::peers_in,
-        node_description::{Description, description, is_outdated, own_description},
+        node_description::{DescriptionChange, description, is_outdated, own_description},
         own_seat::OwnSeat,
     },
 };
@@ -16,15 +16,15 @@ use crate::logic::state::State;
 use disco_model::{
     base::{
         codec,
-        ids::{MemberId, NodeId, Ticket},
+        ids::{MemberId, NodeId, RequestTicket},
     },
     cluster::node::is_address,
     command::Command,
-    io::Clocks,
+    io::ClockReadings,
     problem::Problem,
-    query::{Answer, LogFacts, Report},
+    query::{Answer, LogFacts, NodeReport},
     report::DOUBLED,
-    services::task::{Orders, Tables},
+    services::task::{NodeOrders, TableEditions},
     volumes::volume::VolumeChange,
 };
 use std::collections::BTreeMap;
@@ -38,13 +38,13 @@ const ENTRY_EVERY_MS: u64 = 100;
 
 /// How many entries each node's reports have recently added to the log.
 #[derive(Debug, Default)]
-pub(super) struct Allowances {
+pub(super) struct ReportRateLimits {
     /// For each node, the time from which it may add the full `ENTRIES_AT_ONCE` again.
     used_until: BTreeMap<NodeId, u64>,
     updated_at: BTreeMap<NodeId, u64>,
 }
 
-impl Allowances {
+impl ReportRateLimits {
     fn is_used_up(&self, node: NodeId, now: u64) -> bool {
         let until = self.used_until.get(&node).copied().unwrap_or(0);
         until + ENTRY_EVERY_MS > now + ENTRIES_AT_ONCE * ENTRY_EVERY_MS
@@ -81,7 +81,7 @@ impl Allowances {
 }
 
 impl Replica {
-    pub(super) fn handle_report(&mut self, ticket: Ticket, report: Report) {
+    pub(super) fn handle_report(&mut self, ticket: RequestTicket, report: NodeReport) {
         if self.monitors.processes.is_doubled(&report, &self.state, &self.config, self.leading.as_ref(), self.now.mono) {
             // The node may simply have moved, in which case it is waiting for the leader to accept its new address. So it must not be
             // marked as lost.
@@ -148,7 +148,13 @@ impl Replica {
         if is_recorded {
             self.monitors.moved.confirm_address(reporter);
         }
-        self.time.hear_clocks(reporter, Clocks { wall_ms, ..Clocks::default() }, &self.state, self.leading.is_some(), self.now.mono);
+        self.time.hear_clocks(
+            reporter,
+            ClockReadings { wall_ms, ..ClockReadings::default() },
+            &self.state,
+            self.leading.is_some(),
+            self.now.mono,
+        );
         if !self.leading.as_ref().is_some_and(|leading| leading.allowances.is_used_up(reporter, self.now.mono)) {
             self.record_news(report, outdated);
         }
@@ -178,13 +184,13 @@ impl Replica {
         self.answer_report(ticket, reporter, leave_seat, wall_ms, tables);
     }
 
-    /// The leader's answer to a report. `lease`: see `Orders::lease`. `held`: see `Report::tables`.
+    /// The leader's answer to a report. `lease`: see `NodeOrders::lease`. `held`: see `NodeReport::tables`.
     pub(super) fn reported(&self, reporter: NodeId, leave_seat: Option<MemberId>, lease: Option<u64>, held: Option<u64>) -> Answer {
         let term = self.seat.consensus().map(|consensus| consensus.term());
         let edition = codec::fingerprint(&codec::encode(&(self.config.boot, term, self.tasks.changes())));
         let are_left_out = held == Some(edition);
         let orders = if are_left_out { self.orders_without_tables(reporter) } else { self.orders_for(reporter) };
-        let orders = Box::new(Orders { lease, tables: Some(Tables { edition, are_left_out }), ..orders });
+        let orders = Box::new(NodeOrders { lease, tables: Some(TableEditions { edition, are_left_out }), ..orders });
         let group = self.seat.group();
         Answer::Reported {
             leader: self.config.node,
@@ -200,9 +206,9 @@ impl Replica {
     }
 
     /// Adopts the node's architecture, and the name and the labels from its configuration. Earlier releases do not report them.
-    fn handle_reported_description(&mut self, report: &Report) {
+    fn handle_reported_description(&mut self, report: &NodeReport) {
         let Some(node) = self.state.nodes.get(&report.node).filter(|_| !report.name.is_empty()) else { return };
-        let Description { command, refused_labels } = description(node, &report.name, &report.labels, &self.state);
+        let DescriptionChange { command, refused_labels } = description(node, &report.name, &report.labels, &self.state);
         if let Some(leading) = &mut self.leading {
             leading.refused_labels.remove(&report.node);
             leading.refused_labels.extend(refused_labels.map(|why| (report.node, why)));
@@ -225,7 +231,7 @@ impl Replica {
     }
 
     /// Queues commands for the parts of a report that the state does not contain yet. The next plan proposes these commands.
-    fn record_news(&mut self, report: Report, outdated: bool) {
+    fn record_news(&mut self, report: NodeReport, outdated: bool) {
         let tasks = self.state.news_of(report.node, &report.tasks);
         if !tasks.is_empty() {
             self.propose_soon(Command::TaskSeen { node: report.node, tasks });
@@ -242,7 +248,7 @@ impl Replica {
             self.propose_soon(command);
         }
         if outdated {
-            let Report { node, address, cpus, memory, commands_known, .. } = report;
+            let NodeReport { node, address, cpus, memory, commands_known, .. } = report;
             self.propose_soon(Command::NodeUpdate { node, address, cpus, memory, commands_known });
         }
     }
@@ -268,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_node_that_reports_something_else_each_time_adds_few_entries() {
-        let mut allowances = Allowances::default();
+        let mut allowances = ReportRateLimits::default();
         let news = Command::TaskSeen { node: NodeId(1), tasks: vec![] };
         let (mut updates, mut seen) = (0, 0);
         for now in (0..60_000).step_by(2) {

@@ -5,49 +5,49 @@ use super::{
     cluster::{join::admission, own_seat::OwnSeat},
     outbox::Outbox,
     projects::secret_encryption::{seal_all, seal_secret, seal_secrets, seal_version},
-    proposals::{NOT_YET, Refusal},
+    proposals::{NOT_YET, ProposeError},
 };
 use crate::logic::{
     compat, kinds, plan,
     raft::NotProposed,
-    state::{BUSY, Outcome, SetBack, State},
+    state::{BUSY, ClockSetBack, CommandOutcome, State},
     token,
 };
 use disco_model::{
     base::{
-        ids::{MemberId, NodeId, RequestId, TaskNumber, Ticket},
+        ids::{MemberId, NodeId, RequestId, RequestTicket, TaskNumber},
         limits::{COMMAND_BYTES_MAX, REQUEST_TIMEOUT_MS, REQUESTS_PENDING_MAX},
     },
     cluster::node::Role,
     command::{Command, ProjectChange, Proposal},
     projects::{
         key_socket::KeyAccess,
-        permissions::{ONLY_READS, Permission, Rights, SCALES, only_deploys},
-        project::Project,
+        permissions::{ONLY_READS, Permission, Permissions, SCALES, only_deploys},
+        project::ProjectName,
         secret::SecretName,
-        version::Version,
+        version::ProjectVersion,
     },
-    query::{Answer, Op, Principal, Query, Request, Written},
-    refusal::Reason,
-    topic::Topic,
+    query::{Answer, Principal, Query, Request, WriteOp, WriteResult},
+    refusal::RefusalReason,
+    topic::CommandTopic,
 };
 use std::collections::BTreeMap;
 
 /// The writes that wait for their answer, by log index.
 #[derive(Default)]
-pub(super) struct Writes(BTreeMap<u64, Waiting>);
+pub(super) struct PendingWrites(BTreeMap<u64, Waiting>);
 
 /// A write in the log whose client waits for the answer.
 struct Waiting {
     /// Term of the entry. An entry of another term at the same index is not this write.
     term: u64,
     deadline: u64,
-    ticket: Ticket,
+    ticket: RequestTicket,
     /// The text of a new token. The answer must contain it, but the outcome of the command does not.
     token: Option<String>,
 }
 
-impl Writes {
+impl PendingWrites {
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -60,7 +60,7 @@ impl Writes {
         self.0.remove(&index)
     }
 
-    fn forget(&mut self, ticket: Ticket) {
+    fn forget(&mut self, ticket: RequestTicket) {
         self.0.retain(|_, waiting| waiting.ticket != ticket);
     }
 
@@ -84,7 +84,7 @@ impl Writes {
 }
 
 impl Replica {
-    pub(super) fn handle_request(&mut self, ticket: Ticket, principal: &Principal, request: Request) {
+    pub(super) fn handle_request(&mut self, ticket: RequestTicket, principal: &Principal, request: Request) {
         match (request, principal) {
             (request, Principal::Task(node, task)) => self.handle_task_request(ticket, *node, *task, request),
             (request, Principal::Deploy(project, rights)) => self.handle_deploy(ticket, project, *rights, request),
@@ -130,14 +130,16 @@ impl Replica {
     }
 
     /// Handles requests with a deploy certificate. Such a client may plan and apply one project, and read that project's status.
-    fn handle_deploy(&mut self, ticket: Ticket, own: &Project, rights: Option<Rights>, request: Request) {
+    fn handle_deploy(&mut self, ticket: RequestTicket, own: &ProjectName, rights: Option<Permissions>, request: Request) {
         match request {
-            Request::Write { op: Op::Command(Command::Project { change: ProjectChange::DeployReport(_), .. }), .. }
+            Request::Write { op: WriteOp::Command(Command::Project { change: ProjectChange::DeployReport(_), .. }), .. }
                 if !self.state.may_report_deploy(own, rights) =>
             {
                 self.outbox.refuse(ticket, "denied", only_deploys(own))
             }
-            Request::Write { id, op } if op.topic() == Topic::Modules(own.clone()) => self.handle_write(ticket, id, op, None, rights),
+            Request::Write { id, op } if op.topic() == CommandTopic::Modules(own.clone()) => {
+                self.handle_write(ticket, id, op, None, rights)
+            }
             Request::Read { stale, query: Query::Status } => self.handle_read(ticket, stale, Query::ProjectStatus(own.clone())),
             Request::Read { stale, query: Query::History(project) } if project == *own => {
                 self.handle_read(ticket, stale, Query::History(project))
@@ -151,7 +153,7 @@ impl Replica {
     }
 
     /// Any worker can ask in this way, so the leader's own state says where the task runs and what it may do.
-    fn handle_task_request(&mut self, ticket: Ticket, node: NodeId, task: TaskNumber, request: Request) {
+    fn handle_task_request(&mut self, ticket: RequestTicket, node: NodeId, task: TaskNumber, request: Request) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
@@ -166,14 +168,15 @@ impl Replica {
                 false => self.outbox.refuse(ticket, "denied", "the cluster has no such task with Docker's socket on this node".into()),
             };
         }
-        let Some((own, access)) = task.and_then(|task| Some((Project::of(&task.service), self.state.spec_of(task)?.key_access()?))) else {
+        let Some((own, access)) = task.and_then(|task| Some((ProjectName::of(&task.service), self.state.spec_of(task)?.key_access()?)))
+        else {
             return self.outbox.refuse(ticket, "denied", "the cluster has no such task with the option `keys` on this node".into());
         };
         let is_own =
             |query: &Query| matches!(query, Query::ProjectKey { project, .. } | Query::ProjectKeys { project, .. } if *project == own);
         match request {
             Request::Read { query, .. } if is_own(&query) => self.handle_read(ticket, false, query),
-            Request::Write { id, op } if op.topic() == Topic::Keys(own.clone()) => match access {
+            Request::Write { id, op } if op.topic() == CommandTopic::Keys(own.clone()) => match access {
                 KeyAccess::Write => self.handle_write(ticket, id, op, None, None),
                 KeyAccess::Read => self.outbox.refuse(ticket, "denied", "the service needs `keys: \"write\"` for this".into()),
             },
@@ -182,25 +185,25 @@ impl Replica {
     }
 
     /// Turns an already authorized request into a log command. `rights`: those of the client's deploy certificate.
-    fn handle_write(&mut self, ticket: Ticket, id: RequestId, op: Op, fence: Option<u64>, rights: Option<Rights>) {
+    fn handle_write(&mut self, ticket: RequestTicket, id: RequestId, op: WriteOp, fence: Option<u64>, rights: Option<Permissions>) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
         }
-        let names_node = matches!(op, Op::NodeRemove(_) | Op::NodeDrain { .. } | Op::NodePrefer { .. });
-        let needs_state = names_node || matches!(op, Op::TokenCreate { .. } | Op::CaRotate(_) | Op::UpgradeFinish);
+        let names_node = matches!(op, WriteOp::NodeRemove(_) | WriteOp::NodeDrain { .. } | WriteOp::NodePrefer { .. });
+        let needs_state = names_node || matches!(op, WriteOp::TokenCreate { .. } | WriteOp::CaRotate(_) | WriteOp::UpgradeFinish);
         if needs_state && !self.leads_settled() {
             return self.ask_again(ticket);
         }
         let mut token = None;
         let mut command = match op {
             // Older builds have separate commands for changes to the first project, so convert such a change to the matching command.
-            Op::Command(Command::Project { project, change }) => Command::within(project, change),
-            Op::Command(Command::ImageSet { name, digest, bytes, .. }) if !self.state.allows(kinds::BUILDS) => {
+            WriteOp::Command(Command::Project { project, change }) => Command::within(project, change),
+            WriteOp::Command(Command::ImageSet { name, digest, bytes, .. }) if !self.state.allows(kinds::BUILDS) => {
                 Command::ImageSet { name, digest, bytes, architectures: None }
             }
-            Op::Command(command) => command,
-            Op::TokenCreate { role, ttl_ms, uses, labels } => {
+            WriteOp::Command(command) => command,
+            WriteOp::TokenCreate { role, ttl_ms, uses, labels } => {
                 let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
                 let new_token = token::person_token(keyring, &self.state.ca, id);
                 token = Some(new_token.text);
@@ -210,44 +213,44 @@ impl Replica {
                 let labels = labels.filter(|labels| !labels.is_empty() || self.state.allows(kinds::TOKEN_LIMITS));
                 Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
             }
-            Op::NodeRemove(text) => {
+            WriteOp::NodeRemove(text) => {
                 let Some(node) = self.state.find_node(&text).map(|n| n.id) else {
-                    return self.outbox.reply(ticket, Reason::NoNode { node: text }.into());
+                    return self.outbox.reply(ticket, RefusalReason::NoNode { node: text }.into());
                 };
                 if node == self.config.node {
                     return self.leave_first(ticket);
                 }
                 Command::NodeRemove(node)
             }
-            Op::NodeDrain { node, drain } => {
+            WriteOp::NodeDrain { node, drain } => {
                 let Some(node) = self.state.find_node(&node).map(|n| n.id) else {
-                    return self.outbox.reply(ticket, Reason::NoNode { node }.into());
+                    return self.outbox.reply(ticket, RefusalReason::NoNode { node }.into());
                 };
                 Command::NodeDrain { node, drain }
             }
-            Op::CaRotate(keys) => return self.handle_ca_rotate(ticket, id, *keys),
-            Op::SecretSet { project, name, value } => {
+            WriteOp::CaRotate(keys) => return self.handle_ca_rotate(ticket, id, *keys),
+            WriteOp::SecretSet { project, name, value } => {
                 let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
                 match seal_secret(keyring, SecretName { project, name }, &value) {
                     Ok(command) => command,
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
-            Op::SecretsSet { project, values } => {
+            WriteOp::SecretsSet { project, values } => {
                 let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
                 match seal_secrets(keyring, project, values) {
                     Ok(command) => command,
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
-            Op::Apply { project, draft } => {
+            WriteOp::Apply { project, draft } => {
                 let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
                 match seal_version(keyring, &self.state, &project, *draft) {
                     Ok(version) => Command::Project { project, change: ProjectChange::Apply(Box::new(version)) },
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
-            Op::Run { project, mut run, secrets } => {
+            WriteOp::Run { project, mut run, secrets } => {
                 let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
                 match seal_all(keyring, &project, secrets) {
                     Ok(sealed) => run.secrets = sealed,
@@ -255,7 +258,7 @@ impl Replica {
                 }
                 Command::Project { project, change: ProjectChange::Run(run) }
             }
-            Op::UpgradeFinish => match self.with_plan_input(plan::kinds_to_allow) {
+            WriteOp::UpgradeFinish => match self.with_plan_input(plan::kinds_to_allow) {
                 // This program is on trial, or its record is still that of the one before. Allowing that kind would finish nothing.
                 Some(Ok(kinds)) if kinds < self.config.build.kinds_known => {
                     return self.outbox.refuse(
@@ -268,9 +271,9 @@ impl Replica {
                 Some(Err(why)) => return self.outbox.refuse(ticket, "too_old", why),
                 None => return self.ask_again(ticket),
             },
-            Op::NodePrefer { node: text, role } => {
+            WriteOp::NodePrefer { node: text, role } => {
                 let Some(node) = self.state.find_node(&text).map(|n| n.id) else {
-                    return self.outbox.reply(ticket, Reason::NoNode { node: text }.into());
+                    return self.outbox.reply(ticket, RefusalReason::NoNode { node: text }.into());
                 };
                 if let Some(Err(why)) = self.with_plan_input(|input| plan::can_change_role(input, node, role)) {
                     return self.outbox.refuse(ticket, "no_partner", why);
@@ -280,7 +283,7 @@ impl Replica {
         };
         if let Command::ServiceSet { name, spec } | Command::Project { change: ProjectChange::ServiceSet { name, spec }, .. } = &mut command
         {
-            self.state.keep_update_rules(self.state.script_of(&Project::of(name)).and_then(|script| script.current()), spec);
+            self.state.keep_update_rules(self.state.script_of(&ProjectName::of(name)).and_then(|script| script.current()), spec);
         }
         let command = match rights {
             Some(rights) => match limited(command, rights) {
@@ -294,7 +297,7 @@ impl Replica {
 
     /// Handles a request to remove the leader's own node. A leader cannot remove itself, so it transfers leadership, and the client must
     /// repeat the request to the next leader. If the leader is the only voter, another node must become a voter first.
-    fn leave_first(&mut self, ticket: Ticket) {
+    fn leave_first(&mut self, ticket: RequestTicket) {
         let can_leave = self.with_plan_input(|input| plan::can_change_role(input, input.me, Role::Worker).is_ok()).unwrap_or_default();
         let Some(consensus) = self.seat.consensus_mut() else { return };
         let me = consensus.member();
@@ -310,7 +313,7 @@ impl Replica {
 
     pub(super) fn propose_for(
         &mut self,
-        ticket: Ticket,
+        ticket: RequestTicket,
         request: Option<RequestId>,
         fence: Option<u64>,
         command: Command,
@@ -325,16 +328,18 @@ impl Replica {
                 let deadline = self.now.mono + REQUEST_TIMEOUT_MS;
                 self.pending.writes.add(index, Waiting { term, deadline, ticket, token });
             }
-            Err(Refusal::TooLarge(bytes)) => self.outbox.reply(ticket, Reason::RequestTooLarge { bytes, max: COMMAND_BYTES_MAX }.into()),
-            Err(Refusal::NoRoom(why)) => self.outbox.refuse(ticket, "limit", why),
-            Err(Refusal::TooOld(name)) => self.outbox.refuse(
+            Err(ProposeError::TooLarge(bytes)) => {
+                self.outbox.reply(ticket, RefusalReason::RequestTooLarge { bytes, max: COMMAND_BYTES_MAX }.into())
+            }
+            Err(ProposeError::NoRoom(why)) => self.outbox.refuse(ticket, "limit", why),
+            Err(ProposeError::TooOld(name)) => self.outbox.refuse(
                 ticket,
                 "too_old",
                 format!("node {name} runs an older release that does not know this command; upgrade it first"),
             ),
-            Err(Refusal::NotYet) => self.outbox.refuse(ticket, "too_old", NOT_YET.into()),
-            Err(Refusal::Raft(NotProposed::Full)) => self.outbox.reply(ticket, Answer::Busy),
-            Err(Refusal::Raft(NotProposed::NotLeader)) => {
+            Err(ProposeError::NotYet) => self.outbox.refuse(ticket, "too_old", NOT_YET.into()),
+            Err(ProposeError::Raft(NotProposed::Full)) => self.outbox.reply(ticket, Answer::Busy),
+            Err(ProposeError::Raft(NotProposed::NotLeader)) => {
                 let answer = self.unavailable();
                 self.outbox.reply(ticket, answer);
             }
@@ -355,16 +360,16 @@ impl Replica {
         self.digest_if_due(index, stamp_ms);
         let to = self.state.stamp_ms;
         if to < from && set_back {
-            self.time.clock_mut().set_back(SetBack { from, to }, self.now.mono);
+            self.time.clock_mut().set_back(ClockSetBack { from, to }, self.now.mono);
         }
         self.time.clock_mut().applied(index, to, self.now.mono);
-        if let Outcome::Refused { code, why, .. } = &outcome
-            && let Topic::Declaration(project) = &topic
+        if let CommandOutcome::Refused { code, why, .. } = &outcome
+            && let CommandTopic::Declaration(project) = &topic
             && *code != "stale"
         {
             self.declaration_refused(project, why.clone());
         }
-        if !matches!(topic, Topic::Keys(_)) {
+        if !matches!(topic, CommandTopic::Keys(_)) {
             self.plan_soon();
             self.tasks.orders_changed();
         }
@@ -375,13 +380,13 @@ impl Replica {
         }
         let written = |result| Answer::Written { index: applied_at, result };
         let answer = match outcome {
-            Outcome::Done => written(Written::Done),
-            Outcome::Existed(existed) => written(Written::Existed(existed)),
-            Outcome::TokenCreated { id } => written(Written::TokenCreated { id, token: waiting.token.unwrap_or_default() }),
-            Outcome::Joined { node, stamp_ms } => admission(node, stamp_ms, &self.state, &self.seat),
-            Outcome::AdminIssued { name, stamp_ms } => written(Written::AdminIssued { name, stamp_ms }),
-            Outcome::Refused { code: BUSY, .. } => Answer::Busy,
-            Outcome::Refused { code, why, reason } => Answer::Refused { code, why, reason },
+            CommandOutcome::Done => written(WriteResult::Done),
+            CommandOutcome::Existed(existed) => written(WriteResult::Existed(existed)),
+            CommandOutcome::TokenCreated { id } => written(WriteResult::TokenCreated { id, token: waiting.token.unwrap_or_default() }),
+            CommandOutcome::Joined { node, stamp_ms } => admission(node, stamp_ms, &self.state, &self.seat),
+            CommandOutcome::AdminIssued { name, stamp_ms } => written(WriteResult::AdminIssued { name, stamp_ms }),
+            CommandOutcome::Refused { code: BUSY, .. } => Answer::Busy,
+            CommandOutcome::Refused { code, why, reason } => Answer::Refused { code, why, reason },
         };
         self.outbox.reply(waiting.ticket, answer);
     }
@@ -400,7 +405,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn forget(&mut self, ticket: Ticket) {
+    pub(super) fn forget(&mut self, ticket: RequestTicket) {
         self.pending.writes.forget(ticket);
         self.pending.reads.forget(ticket);
     }
@@ -415,7 +420,7 @@ impl Replica {
 
     /// Asks the client to repeat its request. Used until a new leader has applied all decisions of earlier leaders, because until then it
     /// could wrongly refuse the request.
-    pub(super) fn ask_again(&mut self, ticket: Ticket) {
+    pub(super) fn ask_again(&mut self, ticket: RequestTicket) {
         self.outbox.reply(ticket, Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() });
     }
 
@@ -473,18 +478,18 @@ fn lost_leadership() -> Answer {
 }
 
 /// The same command, but with these rights for the modules that it stores or returns to. `None`: it cannot have rights.
-fn limited(command: Command, rights: Rights) -> Option<Command> {
+fn limited(command: Command, rights: Permissions) -> Option<Command> {
     let (project, change) = match command {
         Command::Project { project, change } => (project, change),
-        Command::ModulesPut(files) => (Project::FIRST, ProjectChange::ModulesPut(files)),
-        Command::ModulesRollback => (Project::FIRST, ProjectChange::ModulesRollback),
+        Command::ModulesPut(files) => (ProjectName::FIRST, ProjectChange::ModulesPut(files)),
+        Command::ModulesRollback => (ProjectName::FIRST, ProjectChange::ModulesRollback),
         _ => return None,
     };
-    let apply = |version| ProjectChange::Apply(Box::new(Version { rights: Some(rights), ..version }));
+    let apply = |version| ProjectChange::Apply(Box::new(ProjectVersion { rights: Some(rights), ..version }));
     let change = match change {
         report @ ProjectChange::DeployReport(_) => report,
         ProjectChange::Apply(version) => apply(*version),
-        ProjectChange::ModulesPut(files) => apply(Version { files, ..Version::default() }),
+        ProjectChange::ModulesPut(files) => apply(ProjectVersion { files, ..ProjectVersion::default() }),
         ProjectChange::ModulesRollback => ProjectChange::LimitedReturn { number: None, rights },
         ProjectChange::ReturnTo(number) => ProjectChange::LimitedReturn { number: Some(number), rights },
         _ => return None,
@@ -494,13 +499,15 @@ fn limited(command: Command, rights: Rights) -> Option<Command> {
 
 /// Checks that the client may perform this write. If a script sent the write, returns the script's term as a fence: the write takes
 /// effect only in that term.
-fn may_write(principal: &Principal, op: &Op, seat: &OwnSeat, state: &State) -> Result<Option<u64>, (&'static str, String)> {
+fn may_write(principal: &Principal, op: &WriteOp, seat: &OwnSeat, state: &State) -> Result<Option<u64>, (&'static str, String)> {
     let denied = |why: &str| Err(("denied", why.to_owned()));
     let Principal::Script { term, project } = principal else {
         return match op.topic() {
-            Topic::Keys(_) | Topic::Modules(_) | Topic::Copies(_) | Topic::Size | Topic::Cluster => Ok(None),
-            Topic::Service(_) => denied("only cluster.js may change services: declare them there and run `disco apply`"),
-            Topic::Declaration(_) | Topic::Leader => denied("only the leader may send this command"),
+            CommandTopic::Keys(_) | CommandTopic::Modules(_) | CommandTopic::Copies(_) | CommandTopic::Size | CommandTopic::Cluster => {
+                Ok(None)
+            }
+            CommandTopic::Service(_) => denied("only cluster.js may change services: declare them there and run `disco apply`"),
+            CommandTopic::Declaration(_) | CommandTopic::Leader => denied("only the leader may send this command"),
         };
     };
     let now = seat.consensus().filter(|c| c.is_leader()).map(|c| c.term());
@@ -512,18 +519,18 @@ fn may_write(principal: &Principal, op: &Op, seat: &OwnSeat, state: &State) -> R
         if state.script_of(project).is_some_and(|script| script.applied != script.version) {
             return denied("these modules of a deploy certificate are not in force, so they may change nothing");
         }
-        if op.topic() == Topic::Size && project.is_first() {
+        if op.topic() == CommandTopic::Size && project.is_first() {
             rights.need(Permission::Cluster, || SCALES.into()).map_err(|error| ("denied", error.into()))?;
         }
     }
     match op.topic() {
-        Topic::Keys(of) | Topic::Service(of) | Topic::Copies(of) if of == *project => Ok(Some(*term)),
-        Topic::Keys(_) | Topic::Service(_) | Topic::Copies(_) => {
+        CommandTopic::Keys(of) | CommandTopic::Service(of) | CommandTopic::Copies(of) if of == *project => Ok(Some(*term)),
+        CommandTopic::Keys(_) | CommandTopic::Service(_) | CommandTopic::Copies(_) => {
             denied("a script may change only the keys and services of its own project")
         }
-        Topic::Size if project.is_first() => Ok(Some(*term)),
-        Topic::Size => denied("only the script of the cluster's first project may change the number of nodes"),
-        Topic::Modules(_) | Topic::Cluster | Topic::Declaration(_) | Topic::Leader => {
+        CommandTopic::Size if project.is_first() => Ok(Some(*term)),
+        CommandTopic::Size => denied("only the script of the cluster's first project may change the number of nodes"),
+        CommandTopic::Modules(_) | CommandTopic::Cluster | CommandTopic::Declaration(_) | CommandTopic::Leader => {
             denied("a script may change only keys, services and the number of nodes")
         }
     }

@@ -2,26 +2,26 @@
 
 use super::{
     Replica,
-    applied_log::Applied,
+    applied_log::AppliedLog,
     cluster::{backup::backup_note, own_seat::OwnSeat, stranded_nodes::stranded_notes},
     network::certificates::certificates_view,
 };
 use crate::logic::{
     kinds, plan,
-    plan::Unplaced,
+    plan::UnplacedReplicas,
     state::{SecretRecord, State},
 };
 use disco_model::{
     base::ids::MemberId,
     machines::instance::parameter,
     problem::Problem,
-    projects::project::Project,
-    query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View},
+    projects::project::ProjectName,
+    query::{MemberView, ProjectView, Query, QueryResult, RotationView, SecretView, ServiceView, StatusView},
     services::{
         image::{ImageView, PushedImage, owner},
         service_record::ServiceRecord,
     },
-    volumes::volume::{LeftCopies, VolumeRecord, VolumeView},
+    volumes::volume::{OrphanedCopies, VolumeRecord, VolumeView},
 };
 
 /// Number of events in a status, and maximum number of entries in a page.
@@ -29,26 +29,26 @@ const STATUS_EVENTS: usize = 20;
 const PAGE_MAX: u32 = 512;
 
 impl Replica {
-    pub(super) fn view(&self, query: &Query) -> View {
+    pub(super) fn view(&self, query: &Query) -> QueryResult {
         match query {
-            Query::Status => View::Status(Box::new(self.status())),
-            Query::Facts => View::Status(Box::new(self.facts())),
-            Query::ProjectStatus(project) => View::Status(Box::new(self.status_for(project))),
-            Query::KvGet(key) => key_view(&Project::FIRST, key, &self.state),
-            Query::KvList { prefix, after, limit } => keys_view(&Project::FIRST, prefix, after, *limit, &self.state),
+            Query::Status => QueryResult::Status(Box::new(self.status())),
+            Query::Facts => QueryResult::Status(Box::new(self.facts())),
+            Query::ProjectStatus(project) => QueryResult::Status(Box::new(self.status_for(project))),
+            Query::KvGet(key) => key_view(&ProjectName::FIRST, key, &self.state),
+            Query::KvList { prefix, after, limit } => keys_view(&ProjectName::FIRST, prefix, after, *limit, &self.state),
             Query::ProjectKey { project, key } => key_view(project, key, &self.state),
             Query::ProjectKeys { project, prefix, after, limit } => keys_view(project, prefix, after, *limit, &self.state),
-            Query::Tokens => View::Tokens(self.state.tokens.values().cloned().collect()),
+            Query::Tokens => QueryResult::Tokens(self.state.tokens.values().cloned().collect()),
             Query::Events { after, limit } => {
                 let new = self.state.events.iter().filter(|e| e.id > *after);
-                View::Events(new.take(bounded(*limit)).cloned().collect())
+                QueryResult::Events(new.take(bounded(*limit)).cloned().collect())
             }
-            Query::Member => View::Member(member_view(&self.state, &self.seat, &self.applied)),
-            Query::Admins => View::Admins(self.state.admins.clone()),
-            Query::History(project) => View::History(self.state.history(project)),
-            Query::Containers => View::Containers(self.state.containers()),
-            Query::Deploy(project) => View::Deploy(self.state.deploy_view(project)),
-            Query::Secrets(project) => View::Secrets(secrets_view(project, &self.state)),
+            Query::Member => QueryResult::Member(member_view(&self.state, &self.seat, &self.applied)),
+            Query::Admins => QueryResult::Admins(self.state.admins.clone()),
+            Query::History(project) => QueryResult::History(self.state.history(project)),
+            Query::Containers => QueryResult::Containers(self.state.containers()),
+            Query::Deploy(project) => QueryResult::Deploy(self.state.deploy_view(project)),
+            Query::Secrets(project) => QueryResult::Secrets(secrets_view(project, &self.state)),
         }
     }
 
@@ -93,7 +93,7 @@ impl Replica {
     }
 
     /// All problems known to this node. `unplaced`: the result of `plan::unplaced`.
-    pub(super) fn problems(&self, unplaced: &Unplaced) -> Vec<Problem> {
+    pub(super) fn problems(&self, unplaced: &UnplacedReplicas) -> Vec<Problem> {
         let leaderless = || self.leaderless().map(|why| Problem::NoLeader { why }).into_iter().collect();
         let mut problems = self.with_plan_input(|input| plan::problems(input, unplaced)).unwrap_or_else(leaderless);
         problems.extend(self.time.clock_problems(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now));
@@ -159,7 +159,7 @@ impl Replica {
     }
 
     /// The status for a client whose access is limited to this project.
-    fn status_for(&self, project: &Project) -> StatusView {
+    fn status_for(&self, project: &ProjectName) -> StatusView {
         let mut status = self.facts();
         explain(&mut status.services, self.with_plan_input(plan::unplaced).unwrap_or_default());
         status.services.retain(|service| project.owns(&service.record.name));
@@ -180,7 +180,7 @@ impl Replica {
     }
 }
 
-fn explain(services: &mut [ServiceView], mut unplaced: Unplaced) {
+fn explain(services: &mut [ServiceView], mut unplaced: UnplacedReplicas) {
     for service in services {
         service.unplaced = unplaced.remove(&service.record.name).unwrap_or_default();
     }
@@ -190,7 +190,7 @@ fn bounded(limit: u32) -> usize {
     (if limit == 0 { PAGE_MAX } else { limit.min(PAGE_MAX) }) as usize
 }
 
-fn member_view(state: &State, seat: &OwnSeat, applied: &Applied) -> MemberView {
+fn member_view(state: &State, seat: &OwnSeat, applied: &AppliedLog) -> MemberView {
     let Some(consensus) = seat.consensus() else {
         return MemberView { role: "none", ..MemberView::default() };
     };
@@ -207,19 +207,19 @@ fn member_view(state: &State, seat: &OwnSeat, applied: &Applied) -> MemberView {
     }
 }
 
-fn key_view(project: &Project, key: &str, state: &State) -> View {
+fn key_view(project: &ProjectName, key: &str, state: &State) -> QueryResult {
     match state.key(project, key) {
-        Some(record) => View::Kv { value: Some(record.value.clone()), version: record.version },
-        None => View::Kv { value: None, version: 0 },
+        Some(record) => QueryResult::Kv { value: Some(record.value.clone()), version: record.version },
+        None => QueryResult::Kv { value: None, version: 0 },
     }
 }
 
-fn keys_view(project: &Project, prefix: &str, after: &str, limit: u32, state: &State) -> View {
+fn keys_view(project: &ProjectName, prefix: &str, after: &str, limit: u32, state: &State) -> QueryResult {
     let (entries, more) = state.kv_page(project, prefix, after, bounded(limit));
-    View::KvPage { entries, more }
+    QueryResult::KvPage { entries, more }
 }
 
-fn secrets_view(project: &Project, state: &State) -> Vec<SecretView> {
+fn secrets_view(project: &ProjectName, state: &State) -> Vec<SecretView> {
     let mut users = state.users_of_secrets(project);
     let volume = |name: &String| format!("volume:{}", if name.starts_with('/') { name.into() } else { project.short_name(name) });
     let view = |(name, record): (&str, &SecretRecord)| SecretView {
@@ -231,7 +231,7 @@ fn secrets_view(project: &Project, state: &State) -> Vec<SecretView> {
 }
 
 fn projects(state: &State) -> Vec<ProjectView> {
-    let view = |project: &Project| {
+    let view = |project: &ProjectName| {
         let script = state.script_of(project)?;
         Some(ProjectView {
             project: project.clone(),
@@ -271,11 +271,11 @@ fn volumes(state: &State) -> Vec<VolumeView> {
     state.volumes().map(view).collect()
 }
 
-fn left_copies(state: &State) -> Vec<LeftCopies> {
+fn left_copies(state: &State) -> Vec<OrphanedCopies> {
     let mut all = std::collections::BTreeMap::new();
     for (number, copies) in state.left_repositories() {
         let name = copies.volume_name();
-        let left = all.entry(name).or_insert_with(|| LeftCopies { name: name.to_owned(), copies: Vec::new(), deleted_ms: 0 });
+        let left = all.entry(name).or_insert_with(|| OrphanedCopies { name: name.to_owned(), copies: Vec::new(), deleted_ms: 0 });
         left.deleted_ms = left.deleted_ms.max(copies.changed_ms.saturating_add(state.kept_ms(&copies.name)));
         left.copies.push((number, copies.clone()));
     }

@@ -12,16 +12,16 @@ use disco_model::{
     },
     cluster::{
         node::{NodeState, Role, is_address},
-        notice::{Posted, is_web_address},
+        notice::{PostedProblems, is_web_address},
         settings::{Settings, SettingsChange},
         token::TokenRecord,
     },
     command::{Command, Proposal},
     network::table::RANGE_RULE,
-    projects::project::Project,
+    projects::project::ProjectName,
     query::LogPosition,
-    refusal::Reason,
-    topic::Topic,
+    refusal::RefusalReason,
+    topic::CommandTopic,
 };
 
 /// The code of a refusal that is only temporary: the client may send the same request again.
@@ -29,7 +29,7 @@ pub(crate) const BUSY: &str = "busy";
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CommandOutcome {
     Done,
     Existed(bool),
     TokenCreated {
@@ -47,29 +47,29 @@ pub enum Outcome {
     Refused {
         code: &'static str,
         why: String,
-        reason: Option<Box<Reason>>,
+        reason: Option<Box<RefusalReason>>,
     },
 }
 
-impl Outcome {
+impl CommandOutcome {
     /// Creates a refusal. Truncates the text, because the state remembers answers, and the text may quote the refused input.
-    pub(super) fn refused(code: &'static str, why: String) -> Outcome {
-        Outcome::Refused { code, why: bounded(&why, REFUSAL_TEXT_BYTES_MAX), reason: None }
+    pub(super) fn refused(code: &'static str, why: String) -> CommandOutcome {
+        CommandOutcome::Refused { code, why: bounded(&why, REFUSAL_TEXT_BYTES_MAX), reason: None }
     }
 
     /// Creates a refusal with names or limits. Leaves them out if they quote more of the input than the state may remember.
-    pub(super) fn because(reason: Reason) -> Outcome {
+    pub(super) fn because(reason: RefusalReason) -> CommandOutcome {
         let (code, why) = (reason.refusal_code(), bounded(&reason.to_string(), REFUSAL_TEXT_BYTES_MAX));
         let fits = disco_model::base::codec::encoded_len(&reason.coded()) <= REFUSAL_TEXT_BYTES_MAX;
-        Outcome::Refused { code, why, reason: fits.then(|| Box::new(reason)) }
+        CommandOutcome::Refused { code, why, reason: fits.then(|| Box::new(reason)) }
     }
 }
 
 impl State {
     /// Applies the entry at `index`, which was written by the leader of `term`. Returns the index at which the command took effect: for a
     /// retry, this is the index of the first try.
-    pub fn apply(&mut self, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
-        let Some(command) = self.join_pieces(proposal.command) else { return (index, Outcome::Done) };
+    pub fn apply(&mut self, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
+        let Some(command) = self.join_pieces(proposal.command) else { return (index, CommandOutcome::Done) };
         if let Some(id) = proposal.request
             && let Some(answered) = self.clients.answer(id)
         {
@@ -77,11 +77,11 @@ impl State {
         }
         if let Some(id) = proposal.request.filter(|id| self.clients.may_be_forgotten(*id)) {
             let why = format!("request {} of this client is older than those remembered", id.sequence);
-            return (index, Outcome::refused("stale", why));
+            return (index, CommandOutcome::refused("stale", why));
         }
         if self.allows(kinds::ANSWERS_BY_AGE) && proposal.request.is_some_and(|id| !self.clients.has_room_for(id.client)) {
             // Refuse the command: if it ran and its answer was not remembered, a retry could run it again.
-            return (index, Outcome::refused(BUSY, "too many clients wrote within the last minute; try again".into()));
+            return (index, CommandOutcome::refused(BUSY, "too many clients wrote within the last minute; try again".into()));
         }
         self.stamp_ms = self.stamp_ms.max(proposal.stamp_ms);
         if let Command::Leading(leader) = command {
@@ -90,20 +90,22 @@ impl State {
         // A script's command carries the term in which the script ran (the fence), so that an earlier leader's script cannot change
         // anything.
         let outcome = match proposal.fence {
-            Some(fence) if fence != term => Outcome::refused("stale", format!("the script ran in term {fence}, this is term {term}")),
+            Some(fence) if fence != term => {
+                CommandOutcome::refused("stale", format!("the script ran in term {fence}, this is term {term}"))
+            }
             _ => {
-                let may_free_secrets = matches!(command.topic(), Topic::Declaration(_))
+                let may_free_secrets = matches!(command.topic(), CommandTopic::Declaration(_))
                     || matches!(command, Command::RolloutEnded { .. } | Command::Volume(_));
-                let is_frequent = matches!(command.topic(), Topic::Keys(_))
+                let is_frequent = matches!(command.topic(), CommandTopic::Keys(_))
                     || matches!(command, Command::TaskPlace { .. } | Command::TaskSeen { .. } | Command::TaskStop(_) | Command::StateCheck);
                 let outcome = self.carry_out(index, command);
-                if !is_frequent && !matches!(outcome, Outcome::Refused { .. }) {
+                if !is_frequent && !matches!(outcome, CommandOutcome::Refused { .. }) {
                     self.update_addresses();
                 }
                 if !is_frequent {
                     self.drop_secrets_of_ended_runs();
                 }
-                if may_free_secrets && outcome == Outcome::Done {
+                if may_free_secrets && outcome == CommandOutcome::Done {
                     self.drop_left_secrets();
                 }
                 outcome
@@ -117,9 +119,9 @@ impl State {
         (index, outcome)
     }
 
-    fn carry_out(&mut self, index: u64, command: Command) -> Outcome {
+    fn carry_out(&mut self, index: u64, command: Command) -> CommandOutcome {
         self.kinds_in_use = self.kinds_in_use.max(command.kind());
-        let first = &Project::FIRST;
+        let first = &ProjectName::FIRST;
         match command {
             Command::Scale(nodes) => self.scale(nodes),
             Command::Load(change) => self.follow_load(change),
@@ -132,8 +134,8 @@ impl State {
                 self.token_create(record, ttl_ms)
             }
             Command::TokenRevoke(id) => match self.tokens.remove(&id) {
-                Some(_) => Outcome::Done,
-                None => Outcome::because(Reason::NoToken { token: id }),
+                Some(_) => CommandOutcome::Done,
+                None => CommandOutcome::because(RefusalReason::NoToken { token: id }),
             },
             Command::NodeRemove(id) => self.node_remove(id),
             Command::InstanceSet { id, desired } => self.instance_set(&id, desired),
@@ -186,10 +188,10 @@ impl State {
             Command::NodeArchitecture { node, architecture } => self.node_architecture(node, architecture),
             Command::NodeDocker { node, docker } => self.node_docker(node, docker),
             Command::ImageRemove(name) => self.image_remove(&name),
-            Command::StateCheck => Outcome::Done,
+            Command::StateCheck => CommandOutcome::Done,
             Command::NodeVisitors { node, trouble } => self.node_visitors(node, trouble),
             Command::NodeDiffered { node, had_writes } => self.node_differed(node, had_writes),
-            Command::Piece { .. } => Outcome::refused("invalid", "the pieces make no command".into()),
+            Command::Piece { .. } => CommandOutcome::refused("invalid", "the pieces make no command".into()),
             Command::Noticed(problems) => self.notice(problems),
             Command::Project { project, change } => self.change_project(index, &project, change),
             Command::InstanceEnd { operation, why } => self.instance_end(operation, why),
@@ -198,12 +200,12 @@ impl State {
             Command::ClockSetBack(to) => self.clock_set_back(to),
             Command::ClientsForget(up_to) => {
                 self.clients.forget(up_to);
-                Outcome::Done
+                CommandOutcome::Done
             }
         }
     }
 
-    fn kinds_allow(&mut self, kinds: u32) -> Outcome {
+    fn kinds_allow(&mut self, kinds: u32) -> CommandOutcome {
         if kinds > self.kinds_allowed() {
             let is_new = !self.allows(kinds::DESCRIPTIONS) && kinds >= kinds::DESCRIPTIONS;
             self.mark_older_volumes(kinds);
@@ -217,44 +219,47 @@ impl State {
             self.list_admins();
             self.number_users();
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn scale(&mut self, nodes: u32) -> Outcome {
+    fn scale(&mut self, nodes: u32) -> CommandOutcome {
         let nodes_max = self.capacity().nodes;
         if nodes == 0 || nodes as usize > nodes_max {
-            return Outcome::refused("invalid", format!("a cluster keeps 1 to {nodes_max} nodes, not {nodes}; `disco destroy` ends it"));
+            return CommandOutcome::refused(
+                "invalid",
+                format!("a cluster keeps 1 to {nodes_max} nodes, not {nodes}; `disco destroy` ends it"),
+            );
         }
         if nodes > self.settings.max_nodes {
-            return Outcome::because(Reason::AboveMaxNodes { nodes, max: self.settings.max_nodes });
+            return CommandOutcome::because(RefusalReason::AboveMaxNodes { nodes, max: self.settings.max_nodes });
         }
         if let Some(range) = self.settings.nodes.filter(|range| !(range.min..=range.max).contains(&nodes)) {
             let why = format!("the cluster follows the load with {} to {} nodes; change `nodes` in cluster.js", range.min, range.max);
-            return Outcome::refused("invalid", why);
+            return CommandOutcome::refused("invalid", why);
         }
         let keeping: Vec<String> = self.machines_with_data().collect();
         if nodes < self.desired_nodes && keeping.len() > nodes as usize {
             let why = "machines have volumes, and end only after `disco volume rm` has given up their data";
-            return Outcome::refused("has_volumes", format!("{} {why}: {}", keeping.len(), keeping.join("; ")));
+            return CommandOutcome::refused("has_volumes", format!("{} {why}: {}", keeping.len(), keeping.join("; ")));
         }
         self.count_awaited_nodes(nodes);
         if nodes != self.desired_nodes {
             self.desired_nodes = nodes;
             self.event("cluster.scaled", "", &format!("keeps {nodes} nodes"));
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn configure(&mut self, change: &SettingsChange) -> Outcome {
+    fn configure(&mut self, change: &SettingsChange) -> CommandOutcome {
         match self.with_settings(change) {
             Ok(settings) => {
                 self.set_settings(settings);
                 if let Some(launch) = &change.launch {
                     self.launch = launch.clone();
                 }
-                Outcome::Done
+                CommandOutcome::Done
             }
-            Err(why) => Outcome::refused("invalid", why),
+            Err(why) => CommandOutcome::refused("invalid", why),
         }
     }
 
@@ -333,40 +338,40 @@ impl State {
         }
     }
 
-    fn notice(&mut self, problems: Posted) -> Outcome {
+    fn notice(&mut self, problems: PostedProblems) -> CommandOutcome {
         // The `notify` URL may have been removed while the notice was under way.
         if self.settings.notify.is_some() {
             self.noticed = Some(problems);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn destroy(&mut self) -> Outcome {
+    fn destroy(&mut self) -> CommandOutcome {
         if !self.destroying {
             self.destroying = true;
             self.event("cluster.destroyed", "", "no more launches or repairs");
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn node_update(&mut self, id: NodeId, address: String, cpus: u32, memory: u64, commands_known: u32) -> Outcome {
+    fn node_update(&mut self, id: NodeId, address: String, cpus: u32, memory: u64, commands_known: u32) -> CommandOutcome {
         let Some(node) = self.nodes.get_mut(&id) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         if !is_address(&address) {
-            return Outcome::refused("invalid", "a node's address is host:port in plain letters".into());
+            return CommandOutcome::refused("invalid", "a node's address is host:port in plain letters".into());
         }
         node.address = address;
         node.cpus = cpus;
         node.memory = memory;
         node.commands_known = commands_known;
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn node_state(&mut self, id: NodeId, state: NodeState, reason: &str) -> Outcome {
+    fn node_state(&mut self, id: NodeId, state: NodeState, reason: &str) -> CommandOutcome {
         let stamp = self.stamp_ms;
         let Some(node) = self.nodes.get_mut(&id) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         // The command only says that the node is alive. An administrator may have begun or ended a drain since the proposal, so
         // `node.drained` decides between `Ready` and `Draining`.
@@ -377,7 +382,7 @@ impl State {
         };
         let before = node.state;
         if before == state {
-            return Outcome::Done;
+            return CommandOutcome::Done;
         }
         node.state = state;
         node.since_ms = stamp;
@@ -395,12 +400,12 @@ impl State {
         self.check_update_copies();
         self.count_awaited_nodes(u32::MAX);
         self.update_service_health();
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(super) fn node_drain(&mut self, id: NodeId, drain: bool) -> Outcome {
+    pub(super) fn node_drain(&mut self, id: NodeId, drain: bool) -> CommandOutcome {
         let Some(node) = self.nodes.get_mut(&id) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         node.drained = drain;
         // From now on, the drain is the caller's.
@@ -412,13 +417,13 @@ impl State {
             }
             (NodeState::Draining, false) => self.node_state(id, NodeState::Ready, "takes tasks again"),
             // If the node is absent, the change takes effect when it returns.
-            _ => Outcome::Done,
+            _ => CommandOutcome::Done,
         }
     }
 
-    fn node_prefer(&mut self, id: NodeId, role: Role) -> Outcome {
+    fn node_prefer(&mut self, id: NodeId, role: Role) -> CommandOutcome {
         let Some(node) = self.nodes.get_mut(&id) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         // A node that joined with a worker's token cannot become a manager by itself, but an administrator may promote it.
         if role == Role::Manager {
@@ -428,12 +433,12 @@ impl State {
             let name = node.name.clone();
             self.event("node.preferred", &name, &format!("is to be a {}", role.as_str()));
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn min_nodes(&mut self, below: bool, live: u32) -> Outcome {
+    fn min_nodes(&mut self, below: bool, live: u32) -> CommandOutcome {
         if std::mem::replace(&mut self.has_too_few_nodes, below) == below {
-            return Outcome::Done;
+            return CommandOutcome::Done;
         }
         let min = self.settings.min_nodes;
         let policy = self.settings.below_min.as_str();
@@ -450,39 +455,39 @@ impl State {
             ),
         };
         self.event(name, "", &self.reworded(text, before));
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn member_assign(&mut self, id: NodeId) -> Outcome {
+    fn member_assign(&mut self, id: NodeId) -> CommandOutcome {
         let next = self.next_member;
         let Some(node) = self.nodes.get_mut(&id) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         // A node keeps its seat until the seat is cleared. If it got a second one now, the state would lose the record of a seat that may
         // still be in use.
         if node.member.is_some() {
-            return Outcome::refused("taken", format!("node {id} has a seat already"));
+            return CommandOutcome::refused("taken", format!("node {id} has a seat already"));
         }
         node.member = Some(MemberId(next));
         self.next_member += 1;
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn member_clear(&mut self, id: NodeId) -> Outcome {
+    fn member_clear(&mut self, id: NodeId) -> CommandOutcome {
         let Some(node) = self.nodes.get_mut(&id) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         node.member = None;
         node.seated = false;
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn leading(&mut self, id: NodeId) -> Outcome {
+    fn leading(&mut self, id: NodeId) -> CommandOutcome {
         let Some(node) = self.nodes.get(&id) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         let name = node.name.clone();
         self.event("leader", &name, "leads now");
-        Outcome::Done
+        CommandOutcome::Done
     }
 }

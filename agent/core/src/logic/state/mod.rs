@@ -14,13 +14,13 @@ mod services;
 mod volumes;
 
 pub(crate) use apply::BUSY;
-pub use apply::Outcome;
+pub use apply::CommandOutcome;
 pub(crate) use cluster::command_pieces::into_pieces;
 pub use cluster::{
-    clients::Clients,
-    leader_history::Lineage,
-    restore::{ClusterBackup, ClusterBackupError, Origin},
-    time::SetBack,
+    clients::ClientReplies,
+    leader_history::LeaderHistory,
+    restore::{ClusterBackup, ClusterBackupError, RestoreOrigin},
+    time::ClockSetBack,
 };
 pub use disco_model::base::units::rough;
 pub(super) use events::bounded;
@@ -30,13 +30,13 @@ pub(crate) use projects::compose_secrets::SecretChanges;
 pub use projects::{
     records::ProjectRecord,
     script::digest,
-    secrets::{SecretRecord, SetBy},
+    secrets::{SecretOrigin, SecretRecord},
     versions::ENTRY,
 };
 pub(crate) use services::declarations::has_labels;
 pub use services::{task_table::TaskTable, users::ServiceUsers};
 pub use volumes::{disks::DiskVolume, records::Volumes};
-pub(crate) use volumes::{on_loss::Loss, update_copies::Prospect};
+pub(crate) use volumes::{on_loss::LossRecovery, update_copies::UpdateCopyPlan};
 
 use crate::logic::kinds;
 use disco_model::{
@@ -48,17 +48,17 @@ use disco_model::{
     },
     cluster::{
         admin::Admins,
-        authority::Rotation,
+        authority::CaRotation,
         node::{NodeRecord, NodeState, Role},
-        notice::Posted,
+        notice::PostedProblems,
         settings::Settings,
         token::TokenRecord,
     },
-    command::{Joiner, KINDS_BEFORE_CEILING, KINDS_KNOWN},
+    command::{JoiningNode, KINDS_BEFORE_CEILING, KINDS_KNOWN},
     event::Event,
     machines::instance::{InstanceDesired, InstanceRecord, InstanceState},
     network::certificate::Certificates,
-    projects::{project::Project, script::ScriptRecord, secret::SecretName},
+    projects::{project::ProjectName, script::ScriptRecord, secret::SecretName},
     services::{image::PushedImage, service_record::ServiceRecord},
 };
 use minicbor::{Decode, Encode};
@@ -106,7 +106,7 @@ pub struct State {
     #[n(14)]
     pub kv_bytes: u64,
     #[n(15)]
-    pub clients: Clients,
+    pub clients: ClientReplies,
     #[n(16)]
     pub events: VecDeque<Event>,
     #[n(17)]
@@ -140,7 +140,7 @@ pub struct State {
     pub has_too_few_nodes: bool,
     /// Set while a new CA replaces the old one.
     #[n(28)]
-    pub rotation: Option<Rotation>,
+    pub rotation: Option<CaRotation>,
     /// Counts the steps of all CA rotations.
     #[n(29)]
     #[cbor(default)]
@@ -158,7 +158,7 @@ pub struct State {
     pub admins: Option<Admins>,
     /// All projects except the first one (kind 6); `None` if there are no others.
     #[n(46)]
-    pub projects: Option<BTreeMap<Project, ProjectRecord>>,
+    pub projects: Option<BTreeMap<ProjectName, ProjectRecord>>,
     /// The Unix users that services run as; `None` until kind 7 is allowed.
     #[n(47)]
     pub users: Option<ServiceUsers>,
@@ -173,7 +173,7 @@ pub struct State {
     pub images: Option<BTreeMap<String, PushedImage>>,
     /// The open problems that were posted to the address in `settings.notify` (kind 7). `None`: nothing was posted there yet.
     #[n(63)]
-    pub noticed: Option<Posted>,
+    pub noticed: Option<PostedProblems>,
     /// The certificates of public names (kind 7); `None` until the first one is needed.
     #[n(64)]
     pub certificates: Option<Certificates>,
@@ -182,13 +182,13 @@ pub struct State {
     pub dns_names: Option<BTreeSet<String>>,
     /// The backup from which the cluster was restored (kind 7); `None` if it was not restored.
     #[n(66)]
-    pub origin: Option<Origin>,
+    pub origin: Option<RestoreOrigin>,
     /// The beginning of a command whose last piece is still to come (kind 8).
     #[n(67)]
     pub pieces: Option<minicbor::bytes::ByteVec>,
     /// `None` until the first election at kind 8.
     #[n(68)]
-    pub lineage: Option<Lineage>,
+    pub lineage: Option<LeaderHistory>,
     /// For each lost node, `next_member` at the time of its loss (kind 8); `None` if there is none.
     #[n(69)]
     pub lost_before: Option<BTreeMap<NodeId, u64>>,
@@ -208,7 +208,7 @@ pub struct KvRecord {
 
 impl State {
     /// The first state of a new cluster with one node: `node` is Raft member 1 and, if a provider created its machine, instance 1.
-    pub fn genesis(cluster: ClusterId, name: String, ca: Vec<u8>, node: Joiner, stamp_ms: u64) -> State {
+    pub fn genesis(cluster: ClusterId, name: String, ca: Vec<u8>, node: JoiningNode, stamp_ms: u64) -> State {
         let counters = State {
             next_member: 2,
             next_ordinal: 1,

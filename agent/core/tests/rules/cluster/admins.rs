@@ -1,7 +1,7 @@
 //! Tests the replicated list of administrators: which keys it contains, under which names, and which certificates it refuses.
 
 use disco_core::logic::{
-    state::{Outcome, State},
+    state::{CommandOutcome, State},
     token,
 };
 use disco_model::{
@@ -10,13 +10,13 @@ use disco_model::{
         limits::{ADMIN_CERTIFICATE_TTL_MS, ADMINS_MAX, ADMINS_REVOKED_KEPT, NAME_BYTES_MAX},
     },
     cluster::{
-        admin::{Admins, Issuer, NotAdmitted, PublicKey, Scope},
-        authority::Stage,
+        admin::{AdminScope, Admins, CertificateRequester, NotAdmitted, PublicKey},
+        authority::RotationStage,
     },
-    command::{Command, Joiner, KINDS_KNOWN, Proposal},
+    command::{Command, JoiningNode, KINDS_KNOWN, Proposal},
 };
 
-const SOCKET: Issuer = Issuer::Socket(NodeId(1));
+const SOCKET: CertificateRequester = CertificateRequester::Socket(NodeId(1));
 
 struct Log {
     state: State,
@@ -30,7 +30,7 @@ fn key(n: u8) -> PublicKey {
 
 impl Log {
     fn new() -> Log {
-        let first = Joiner {
+        let first = JoiningNode {
             id: NodeId(1),
             name: "n1".into(),
             address: "127.0.0.1:5080".into(),
@@ -44,29 +44,29 @@ impl Log {
         Log { state: State::genesis(ClusterId(1), "c".into(), vec![9], first, 1_000), index: 1, stamp: 1_000 }
     }
 
-    fn apply(&mut self, command: Command) -> Outcome {
+    fn apply(&mut self, command: Command) -> CommandOutcome {
         self.index += 1;
         let proposal = Proposal { stamp_ms: self.stamp, term: 1, request: None, command, fence: None };
         self.state.apply(self.index, 1, proposal).1
     }
 
     /// Returns the administrator's name, or the code of the refusal.
-    fn issue(&mut self, name: &str, key: PublicKey, by: Issuer) -> Result<String, &'static str> {
+    fn issue(&mut self, name: &str, key: PublicKey, by: CertificateRequester) -> Result<String, &'static str> {
         match self.apply(Command::AdminIssue { name: name.into(), key, by, scope: None }) {
-            Outcome::AdminIssued { name, stamp_ms } => {
+            CommandOutcome::AdminIssued { name, stamp_ms } => {
                 assert_eq!(stamp_ms, self.stamp);
                 Ok(name)
             }
-            Outcome::Refused { code, .. } => Err(code),
+            CommandOutcome::Refused { code, .. } => Err(code),
             other => panic!("{other:?}"),
         }
     }
 
     fn revoke(&mut self, name: &str, last: bool) -> &'static str {
         match self.apply(Command::AdminRevoke { name: name.into(), last }) {
-            Outcome::Refused { code, .. } => code,
+            CommandOutcome::Refused { code, .. } => code,
             other => {
-                assert_eq!(other, Outcome::Done);
+                assert_eq!(other, CommandOutcome::Done);
                 "ok"
             }
         }
@@ -96,10 +96,10 @@ fn an_administrator_keeps_its_name_and_entry_when_it_renews() {
     let mut log = Log::new();
     assert_eq!(log.issue("b@laptop", key(1), SOCKET).as_deref(), Ok("b@laptop"));
     assert_eq!(log.last_event(), ("admin.issued", "b@laptop", "has a certificate now: let in by bootstrap, control.sock of n1"));
-    assert_eq!(log.issue("anna", key(2), Issuer::Admin(key(1))).as_deref(), Ok("anna"));
+    assert_eq!(log.issue("anna", key(2), CertificateRequester::Admin(key(1))).as_deref(), Ok("anna"));
     assert_eq!(log.admins().listed[1].issued_by, "b@laptop");
     log.stamp += 5_000;
-    assert_eq!(log.issue("another name", key(2), Issuer::Admin(key(2))).as_deref(), Ok("anna"));
+    assert_eq!(log.issue("another name", key(2), CertificateRequester::Admin(key(2))).as_deref(), Ok("anna"));
     assert_eq!(log.last_event(), ("admin.renewed", "anna", "its certificate was renewed by its earlier certificate"));
     let anna = &log.admins().listed[1];
     assert_eq!((anna.issued_ms, anna.renewed_ms, anna.expires_ms), (1_000, 6_000, 6_000 + ADMIN_CERTIFICATE_TTL_MS));
@@ -125,7 +125,7 @@ fn a_revoked_key_is_refused_and_never_listed_again() {
     assert_eq!((log.revoke("anna", false), log.revoke("anna", false)), ("ok", "not_found"));
     assert_eq!(log.last_event(), ("admin.revoked", "anna", "its certificates are refused from now on"));
     assert_eq!(log.admits(&key(2), id(2)), Err(NotAdmitted::Revoked));
-    assert_eq!(log.issue("anna", key(2), Issuer::Admin(key(1))), Err("removed"), "a revoked key must stay refused");
+    assert_eq!(log.issue("anna", key(2), CertificateRequester::Admin(key(1))), Err("removed"), "a revoked key must stay refused");
     // Only listed keys are admitted. Try two unlisted keys: one that a thief could have certified after stealing the CA's key, and one that
     // was revoked so long ago that the list has forgotten the revocation.
     assert_eq!(log.admits(&key(9), id(9)), Err(NotAdmitted::Unlisted));
@@ -166,7 +166,7 @@ fn an_older_cluster_begins_the_list_with_its_upgrade_and_accepts_earlier_certifi
     assert_eq!((log.admits(&key(1), lost), log.admits(&key(2), other)), (Ok(()), Ok(())));
     assert_eq!(log.revoke(&lost.to_string(), false), "ok", "a certificate can be revoked by its id");
     assert_eq!((log.admits(&key(1), lost), log.admits(&key(2), other)), (Err(NotAdmitted::Revoked), Ok(())));
-    log.issue("b", key(2), Issuer::Admin(key(2))).expect("the unlisted certificate is accepted, so it can be renewed");
+    log.issue("b", key(2), CertificateRequester::Admin(key(2))).expect("the unlisted certificate is accepted, so it can be renewed");
     assert_eq!(log.admins().listed[0].issued_by, "its earlier certificate");
     // While unlisted certificates are accepted, the list must not forget a revocation. Otherwise the revoked certificate would be accepted
     // again.
@@ -176,7 +176,7 @@ fn an_older_cluster_begins_the_list_with_its_upgrade_and_accepts_earlier_certifi
     assert_eq!(log.revoke(&AdminId(99).to_string(), false), "limit");
     // After a year, all certificates that were issued before the list existed have expired.
     log.stamp += ADMIN_CERTIFICATE_TTL_MS;
-    log.issue("b", key(2), Issuer::Admin(key(2))).expect("a listed administrator can renew");
+    log.issue("b", key(2), CertificateRequester::Admin(key(2))).expect("a listed administrator can renew");
     assert_eq!((log.admits(&key(3), other), log.admits(&key(2), other)), (Err(NotAdmitted::Unlisted), Ok(())));
     assert_eq!(log.revoke(&other.to_string(), false), "not_found");
 }
@@ -186,14 +186,14 @@ fn administrators_without_a_certificate_of_the_new_ca_are_removed_when_the_old_c
     let mut log = Log::new();
     log.issue("b", key(1), SOCKET).expect("the first");
     log.issue("anna", key(2), SOCKET).expect("the second");
-    assert_eq!(log.apply(Command::CaIntroduce(vec![8])), Outcome::Done);
-    log.issue("", key(2), Issuer::Admin(key(2))).expect("the old CA signs");
-    log.apply(Command::CaAdvance { from: Stage::Introduced, force: true });
-    log.issue("", key(1), Issuer::Admin(key(1))).expect("the new CA signs");
-    log.apply(Command::CaAdvance { from: Stage::Certifying, force: true });
-    log.issue("carl", key(3), Issuer::Admin(key(1))).expect("the new CA signs");
+    assert_eq!(log.apply(Command::CaIntroduce(vec![8])), CommandOutcome::Done);
+    log.issue("", key(2), CertificateRequester::Admin(key(2))).expect("the old CA signs");
+    log.apply(Command::CaAdvance { from: RotationStage::Introduced, force: true });
+    log.issue("", key(1), CertificateRequester::Admin(key(1))).expect("the new CA signs");
+    log.apply(Command::CaAdvance { from: RotationStage::Certifying, force: true });
+    log.issue("carl", key(3), CertificateRequester::Admin(key(1))).expect("the new CA signs");
     assert_eq!(log.names(), ["b", "anna", "carl"], "both CAs are trusted");
-    log.apply(Command::CaAdvance { from: Stage::Showing, force: true });
+    log.apply(Command::CaAdvance { from: RotationStage::Showing, force: true });
     assert_eq!(log.names(), ["b", "carl"]);
     assert!(log.last_event().2.ends_with("anna"), "{:?}", log.last_event());
 }
@@ -201,9 +201,9 @@ fn administrators_without_a_certificate_of_the_new_ca_are_removed_when_the_old_c
 #[test]
 fn a_certificate_that_cannot_issue_others_does_not_count_as_an_administrator() {
     let mut log = Log::new();
-    for (number, name, scope) in [(1, "anna", Scope::Admin), (2, "monitor", Scope::Read)] {
+    for (number, name, scope) in [(1, "anna", AdminScope::Admin), (2, "monitor", AdminScope::Read)] {
         log.apply(Command::AdminIssue { name: name.into(), key: key(number), by: SOCKET, scope: Some(scope) });
     }
-    assert_eq!(log.admins().listed[1].scope, Some(Scope::Read));
+    assert_eq!(log.admins().listed[1].scope, Some(AdminScope::Read));
     assert_eq!([log.revoke("anna", false), log.revoke("monitor", false), log.revoke("anna", true)], ["invalid", "ok", "ok"]);
 }

@@ -4,22 +4,22 @@
 use crate::support::single_node::{PLAIN, World, config, spec};
 use disco_core::logic::{replica::Config, state::ClusterBackup};
 use disco_model::{
-    base::{codec, ids::Ticket},
+    base::{codec, ids::RequestTicket},
     command::{Command, KINDS_KNOWN},
-    io::{Input, Keyring, Restored},
+    io::{Input, Keyring, StoredState},
     projects::{
-        project::Project,
+        project::ProjectName,
         script::{Declaration, ScriptReport},
         secret::{BACKUP_KEY, PROVIDER, SecretValue},
     },
-    query::{Answer, Op, Principal, Query, Request, View},
+    query::{Answer, Principal, Query, QueryResult, Request, WriteOp},
     services::service::ServiceSpec,
-    volumes::backup_options::{Backups, Bucket, DAY_MS},
+    volumes::backup_options::{BackupOptions, Bucket, DAY_MS},
 };
 use std::collections::BTreeMap;
 
 fn set(world: &mut World, name: &str) {
-    let op = Op::SecretSet { project: Project::FIRST, name: name.into(), value: SecretValue::new(PLAIN.into()) };
+    let op = WriteOp::SecretSet { project: ProjectName::FIRST, name: name.into(), value: SecretValue::new(PLAIN.into()) };
     assert!(matches!(world.ask(Principal::Admin, op), Answer::Written { .. }));
 }
 
@@ -37,7 +37,7 @@ fn backed_up() -> (World, SecretValue) {
     let mut world = World::new();
     ["db", BACKUP_KEY].iter().for_each(|name| set(&mut world, name));
     world.set("web", using("db"));
-    world.ask(Principal::Admin, Op::Command(Command::KvSet { key: "k".into(), value: b"v".into() }));
+    world.ask(Principal::Admin, WriteOp::Command(Command::KvSet { key: "k".into(), value: b"v".into() }));
     world.advance(2_000);
     let Answer::Backup(backup) = ask(&mut world, Request::Backup { index: 0 }) else { panic!("expected a backup: the passphrase is set") };
     (world, backup.content)
@@ -47,7 +47,7 @@ fn backed_up() -> (World, SecretValue) {
 fn new_cluster() -> World {
     let config = config(true);
     let config = Config { keyring: config.keyring.clone().map(|keyring| Keyring { secrets_key: vec![4; 32], ..keyring }), ..config };
-    World::boot(config, Restored::default(), World::new().now, BTreeMap::new())
+    World::boot(config, StoredState::default(), World::new().now, BTreeMap::new())
 }
 
 fn restore(world: &mut World, content: &[u8]) -> String {
@@ -64,14 +64,14 @@ fn a_new_cluster_takes_a_backup_once_and_its_versions_go_on() {
     assert_eq!(restore(&mut world, content.as_bytes()), "done");
     world.advance(2_000);
     assert_eq!(world.secrets.values().map(|secrets| secrets["db"].as_text()).collect::<Vec<_>>(), [Some(PLAIN)]);
-    let View::Kv { version, .. } = world.read(Query::KvGet("k".into())) else { panic!("expected a key-value answer") };
-    let written = world.ask(Principal::Admin, Op::Command(Command::KvSet { key: "k".into(), value: b"new".into() }));
+    let QueryResult::Kv { version, .. } = world.read(Query::KvGet("k".into())) else { panic!("expected a key-value answer") };
+    let written = world.ask(Principal::Admin, WriteOp::Command(Command::KvSet { key: "k".into(), value: b"new".into() }));
     assert!(version > 0 && matches!(written, Answer::Written { index, .. } if index > version), "{written:?}");
 
     let mut world = world.restart();
     world.advance(2_000);
     assert_eq!(restore(&mut world, content.as_bytes()), "done");
-    assert!(matches!(world.read(Query::KvGet("k".into())), View::Kv { value: Some(value), .. } if value == b"new"));
+    assert!(matches!(world.read(Query::KvGet("k".into())), QueryResult::Kv { value: Some(value), .. } if value == b"new"));
     assert_eq!((world.programs(), world.started), (vec!["a"], 0));
 }
 
@@ -100,8 +100,8 @@ fn neither_a_project_nor_a_node_that_is_behind_gives_a_backup_or_its_key() {
     world.set("thief", using(BACKUP_KEY));
     world.advance(2_000);
     assert!(world.secrets.values().all(|secrets| !secrets.contains_key(BACKUP_KEY)));
-    for principal in [Principal::Deploy(Project::FIRST, None), Principal::Script { term: world.term(), project: Project::FIRST }] {
-        world.input(Input::Request { ticket: Ticket(0), principal, request: Request::Backup { index: 0 } });
+    for principal in [Principal::Deploy(ProjectName::FIRST, None), Principal::Script { term: world.term(), project: ProjectName::FIRST }] {
+        world.input(Input::Request { ticket: RequestTicket(0), principal, request: Request::Backup { index: 0 } });
         assert!(matches!(world.answers.remove(&0), Some(Answer::Refused { code: "denied", .. })));
     }
     let index = world.replica.applied() + 1;
@@ -111,9 +111,9 @@ fn neither_a_project_nor_a_node_that_is_behind_gives_a_backup_or_its_key() {
 #[test]
 fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     let mut world = World::new();
-    world.ask(Principal::Admin, Op::Command(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into())));
+    world.ask(Principal::Admin, WriteOp::Command(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into())));
     let bucket = Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
-    let backups = Some(Box::new(Backups { bucket: Some(bucket), ..Backups::default() }));
+    let backups = Some(Box::new(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }));
     world.answer(Ok(ScriptReport { declared: Some(Declaration { backups, ..Declaration::default() }), ..ScriptReport::default() }));
     set(&mut world, "s3");
     world.advance(2_000);
@@ -139,7 +139,7 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
 
     let image =
         Command::ImageSet { name: "app:1".into(), digest: disco_model::base::digest::Digest::new([1; 32]), bytes: 1, architectures: None };
-    world.ask(Principal::Admin, Op::Command(image));
+    world.ask(Principal::Admin, WriteOp::Command(image));
     assert!(world.status(Query::Status).notes[0].contains("may not have all pushed images"));
     assert!(world.status(Query::Status).bucket_lacks_images);
     assert!(upload(&mut world, 60_000, Ok(())) && world.status(Query::Status).notes.is_empty());

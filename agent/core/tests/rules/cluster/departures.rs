@@ -5,7 +5,7 @@ use crate::support::plan::*;
 impl Play {
     /// The leader has just been elected. It has heard these nodes, and that `departing` stops.
     fn elect(&mut self, heard: &[u64], departing: u64) {
-        self.observed = Observed::new(NOW.mono);
+        self.observed = LeaderObservations::new(NOW.mono);
         for id in heard {
             self.observed.hear(NodeId(*id), NOW.mono);
         }

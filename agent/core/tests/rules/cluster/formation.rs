@@ -5,7 +5,7 @@
 #[allow(dead_code, reason = "the simulator uses the rest")]
 mod rng;
 
-use disco_core::logic::formation::{Forming, Next, Seen};
+use disco_core::logic::formation::{ClusterFormation, FormationStep, SeedSearchResult};
 use disco_model::base::ids::NodeId;
 use rng::Rng;
 
@@ -24,7 +24,7 @@ const HISTORIES: u64 = 20_000;
 
 enum Phase {
     Off,
-    Looks(Forming),
+    Looks(ClusterFormation),
     /// The node has created a cluster. It starts answering requests at time `answers`, and starts admitting other nodes at time `admits`.
     Formed {
         answers: u64,
@@ -56,8 +56,8 @@ fn draw(rng: &mut Rng) -> Vec<Node> {
 }
 
 /// Makes `asker` query the other nodes in turn. Returns what `asker` learned (`None` if a node admitted it) and the time when it finished.
-fn ask_others(nodes: &mut [Node], asker: usize, rng: &mut Rng) -> (Option<Seen>, u64) {
-    let (mut seen, mut now) = (Seen::default(), nodes[asker].due);
+fn ask_others(nodes: &mut [Node], asker: usize, rng: &mut Rng) -> (Option<SeedSearchResult>, u64) {
+    let (mut seen, mut now) = (SeedSearchResult::default(), nodes[asker].due);
     for other in (0..nodes.len()).filter(|other| *other != asker) {
         now += rng.between(ASK_MS.0, ASK_MS.1);
         let lost = &mut nodes[asker].lost[other];
@@ -90,7 +90,7 @@ fn clusters(seed: u64) -> usize {
             continue;
         }
         if matches!(nodes[place].phase, Phase::Off) {
-            nodes[place].phase = Phase::Looks(Forming::new(nodes[place].id, WINDOW_MS, now));
+            nodes[place].phase = Phase::Looks(ClusterFormation::new(nodes[place].id, WINDOW_MS, now));
         }
         let (seen, now) = ask_others(&mut nodes, place, rng);
         nodes[place].due = now + PAUSE_MS;
@@ -98,8 +98,8 @@ fn clusters(seed: u64) -> usize {
         let next = seen.map(|seen| forming.looked(&seen, now));
         match next {
             None => nodes[place].phase = Phase::In,
-            Some(Next::LookAgain) => {}
-            Some(Next::Originate) => {
+            Some(FormationStep::LookAgain) => {}
+            Some(FormationStep::Originate) => {
                 let answers = now + rng.below(MAKES_MS);
                 nodes[place].phase = Phase::Formed { answers, admits: answers + rng.below(BUSY_MS) };
             }
@@ -117,31 +117,32 @@ fn nodes_form_one_cluster_whenever_each_of_them_starts() {
 
 #[test]
 fn a_node_waits_for_a_cluster_that_accepts_no_nodes_now_and_creates_none() {
-    let mut forming = Forming::new(NodeId(1), WINDOW_MS, 0);
-    let not_now = Seen { formed: true, ..Seen::default() };
-    assert_eq!(forming.looked(&not_now, 100), Next::LookAgain);
+    let mut forming = ClusterFormation::new(NodeId(1), WINDOW_MS, 0);
+    let not_now = SeedSearchResult { formed: true, ..SeedSearchResult::default() };
+    assert_eq!(forming.looked(&not_now, 100), FormationStep::LookAgain);
     for now in [WINDOW_MS, 10 * WINDOW_MS, 1_000 * WINDOW_MS] {
-        assert_eq!(forming.looked(&Seen::default(), now), Next::LookAgain, "at {now} ms");
+        assert_eq!(forming.looked(&SeedSearchResult::default(), now), FormationStep::LookAgain, "at {now} ms");
     }
 }
 
 #[test]
 fn the_node_with_the_lowest_id_creates_the_cluster_and_the_others_wait() {
-    let of = |unformed: &[u64]| Seen { unformed: unformed.iter().copied().map(NodeId).collect(), ..Seen::default() };
-    let mut lowest = Forming::new(NodeId(1), WINDOW_MS, 0);
-    let mut other = Forming::new(NodeId(2), WINDOW_MS, 0);
-    assert_eq!(lowest.looked(&of(&[2]), WINDOW_MS - 1), Next::LookAgain);
-    assert_eq!(lowest.looked(&of(&[2]), WINDOW_MS), Next::Originate);
-    assert_eq!(other.looked(&of(&[1]), WINDOW_MS), Next::LookAgain);
+    let of =
+        |unformed: &[u64]| SeedSearchResult { unformed: unformed.iter().copied().map(NodeId).collect(), ..SeedSearchResult::default() };
+    let mut lowest = ClusterFormation::new(NodeId(1), WINDOW_MS, 0);
+    let mut other = ClusterFormation::new(NodeId(2), WINDOW_MS, 0);
+    assert_eq!(lowest.looked(&of(&[2]), WINDOW_MS - 1), FormationStep::LookAgain);
+    assert_eq!(lowest.looked(&of(&[2]), WINDOW_MS), FormationStep::Originate);
+    assert_eq!(other.looked(&of(&[1]), WINDOW_MS), FormationStep::LookAgain);
     // Now let the node with the lowest id disappear.
-    assert_eq!(other.looked(&of(&[]), 2 * WINDOW_MS - 1), Next::LookAgain);
-    assert_eq!(other.looked(&of(&[]), 2 * WINDOW_MS), Next::Originate);
+    assert_eq!(other.looked(&of(&[]), 2 * WINDOW_MS - 1), FormationStep::LookAgain);
+    assert_eq!(other.looked(&of(&[]), 2 * WINDOW_MS), FormationStep::Originate);
 }
 
 #[test]
 fn a_node_that_the_seeds_do_not_lead_to_starts_no_cluster() {
-    let mut forming = Forming::new(NodeId(1), WINDOW_MS, 0);
-    let outside = Seen { is_outsider: true, ..Seen::default() };
-    assert!((1..10).all(|turn| forming.looked(&outside, turn * WINDOW_MS) == Next::LookAgain));
-    assert_eq!(forming.looked(&Seen::default(), 10 * WINDOW_MS), Next::Originate);
+    let mut forming = ClusterFormation::new(NodeId(1), WINDOW_MS, 0);
+    let outside = SeedSearchResult { is_outsider: true, ..SeedSearchResult::default() };
+    assert!((1..10).all(|turn| forming.looked(&outside, turn * WINDOW_MS) == FormationStep::LookAgain));
+    assert_eq!(forming.looked(&SeedSearchResult::default(), 10 * WINDOW_MS), FormationStep::Originate);
 }

@@ -7,7 +7,7 @@ fn a_token_admits_one_key_for_each_use_and_accepts_retries_until_the_node_is_rea
     let mut log = Log::new();
     log.token("t", HOUR, 1);
     let first = log.join("t", joiner(2));
-    assert!(matches!(first, Outcome::Joined { .. }));
+    assert!(matches!(first, CommandOutcome::Joined { .. }));
     assert_eq!(log.join("t", joiner(2)), first, "a joining node that got no answer may repeat its request");
     assert_eq!(code(&log.join("t", joiner(3))), "token_used");
 
@@ -39,7 +39,7 @@ fn a_removed_node_and_invalid_joiners_are_refused() {
     log.apply(Command::NodeRemove(NodeId(2)));
     assert_eq!(code(&log.join("t", joiner(2))), "removed");
 
-    type Damage = fn(&mut Joiner);
+    type Damage = fn(&mut JoiningNode);
     let cases: [(&str, Damage); 4] = [
         ("invalid", |j| j.public_key = vec![1; 31]),
         ("invalid", |j| j.address = "nowhere".into()),
@@ -137,7 +137,7 @@ fn launches_stop_at_their_limits() {
 /// Launches one more instance, and returns its operation.
 fn launch(log: &mut Log) -> OperationId {
     let ordinal = log.state.next_ordinal;
-    assert_eq!(log.apply(Command::Launch { ordinal, parameters: BTreeMap::new() }), Outcome::Done);
+    assert_eq!(log.apply(Command::Launch { ordinal, parameters: BTreeMap::new() }), CommandOutcome::Done);
     OperationId { cluster: ClusterId(1), epoch: 0, index: log.index }
 }
 
@@ -171,7 +171,7 @@ fn a_machine_ends_only_if_the_reason_still_holds_when_the_entry_is_carried_out()
     let end = |log: &mut Log, why| code(&log.apply(Command::InstanceEnd { operation, why }));
     log.apply(Command::Scale(2));
     assert_eq!(end(&mut log, EndReason::TooMany), "stale", "the machine is no longer surplus: two nodes are wanted now");
-    log.apply(Command::Join { credential: Credential::Launch(operation), node: Box::new(joiner(2)) });
+    log.apply(Command::Join { credential: JoinCredential::Launch(operation), node: Box::new(joiner(2)) });
     assert_eq!(end(&mut log, EndReason::NeverJoined), "stale");
     log.apply(Command::NodeState { node: NodeId(2), state: NodeState::Ready, reason: String::new() });
     assert_eq!(end(&mut log, EndReason::Lost), "stale", "the machine must stay, because its node has returned");
@@ -200,7 +200,7 @@ fn a_joining_node_gets_the_labels_of_its_token_and_can_only_add_others() {
     log.apply(token("bounded", Some(token_labels)));
     log.apply(token("any", None));
     let mut join = |id: u64, token: &str, own: &[(&str, &str)]| {
-        let outcome = log.join(token, Joiner { labels: labels(own), instance: Some("i-1".into()), ..joiner(id) });
+        let outcome = log.join(token, JoiningNode { labels: labels(own), instance: Some("i-1".into()), ..joiner(id) });
         let node = log.state.nodes.get(&NodeId(id));
         assert!(node.is_none_or(|node| node.instance.is_none()), "only a launch token proves on which machine a node runs");
         node.map(|node| node.labels.clone()).ok_or(outcome)
@@ -209,7 +209,7 @@ fn a_joining_node_gets_the_labels_of_its_token_and_can_only_add_others() {
     assert_eq!(join(3, "bounded", &[("zone", "a"), ("disk", "ssd")]), Ok(labels(&[("disk", "ssd"), ("zone", "a")])));
     assert_eq!(join(4, "any", &[("vault", "yes")]), Ok(labels(&[("vault", "yes")])));
     for wrong in [("vault", "yes"), ("disk", "hdd")] {
-        let Err(Outcome::Refused { code: "invalid", why, .. }) = join(5, "bounded", &[wrong]) else { panic!("{wrong:?}") };
+        let Err(CommandOutcome::Refused { code: "invalid", why, .. }) = join(5, "bounded", &[wrong]) else { panic!("{wrong:?}") };
         assert!(why.contains(&format!("--labels {}={}", wrong.0, wrong.1)), "{why}");
     }
     assert_eq!(log.state.tokens["bounded"].uses_left, 7, "a refused join does not use up the token");
@@ -221,7 +221,7 @@ fn a_launch_token_is_for_one_node_and_ends_with_its_instance() {
     log.apply(Command::Launch { ordinal: 2, parameters: BTreeMap::new() });
     let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: log.index };
     let join = |log: &mut Log, id| {
-        let outcome = log.apply(Command::Join { credential: Credential::Launch(operation), node: Box::new(joiner(id)) });
+        let outcome = log.apply(Command::Join { credential: JoinCredential::Launch(operation), node: Box::new(joiner(id)) });
         code(&outcome)
     };
     assert_eq!(join(&mut log, 2), "ok");
@@ -239,7 +239,7 @@ fn a_launch_token_is_for_one_node_and_ends_with_its_instance() {
     log.apply(Command::Launch { ordinal: 3, parameters: BTreeMap::new() });
     let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: log.index };
     log.apply(Command::InstanceSet { id: "launch-3".into(), desired: InstanceDesired::Terminated });
-    let outcome = log.apply(Command::Join { credential: Credential::Launch(operation), node: Box::new(joiner(4)) });
+    let outcome = log.apply(Command::Join { credential: JoinCredential::Launch(operation), node: Box::new(joiner(4)) });
     assert_eq!(code(&outcome), "token_expired");
 }
 
@@ -250,7 +250,7 @@ fn a_retried_request_changes_nothing_and_gets_the_first_answer() {
     let id = Some(first);
     log.apply_as(id, Command::KvSet { key: "k".into(), value: vec![1] });
     log.apply(Command::KvSet { key: "k".into(), value: vec![2] });
-    assert_eq!(log.apply_as(id, Command::KvSet { key: "k".into(), value: vec![1] }), Outcome::Done);
+    assert_eq!(log.apply_as(id, Command::KvSet { key: "k".into(), value: vec![1] }), CommandOutcome::Done);
     assert_eq!(log.state.kv["k"].value, vec![2]);
 
     let others = |log: &mut Log| {
@@ -258,7 +258,7 @@ fn a_retried_request_changes_nothing_and_gets_the_first_answer() {
         (10..10 + CLIENTS_MAX as u64).map(write).filter(|outcome| code(outcome) == "busy").count()
     };
     assert_eq!(others(&mut log), 1, "only the last client must be refused for lack of room");
-    assert_eq!(log.apply_as(id, Command::KvSet { key: "k".into(), value: vec![1] }), Outcome::Done);
+    assert_eq!(log.apply_as(id, Command::KvSet { key: "k".into(), value: vec![1] }), CommandOutcome::Done);
     assert_eq!(log.state.kv["k"].value, vec![2], "a retry must not apply the write again");
 
     log.apply(Command::ClientsForget(log.index));
@@ -331,7 +331,7 @@ fn a_stored_answer_has_a_limited_length_and_lifetime() {
     let asked = Command::InstanceSet { id: "i".repeat(300_000), desired: InstanceDesired::Stopped };
     let before = log.state.encode().len();
     let first = log.apply_as(Some(id), asked.clone());
-    let Outcome::Refused { code: "not_found", why, .. } = &first else { panic!("expected `not_found`") };
+    let CommandOutcome::Refused { code: "not_found", why, .. } = &first else { panic!("expected `not_found`") };
     assert_eq!(why.len(), REFUSAL_TEXT_BYTES_MAX);
     assert!(log.state.encode().len() < before + 2 * REFUSAL_TEXT_BYTES_MAX);
     assert_eq!(crate::codes::refusal(log.apply_as(Some(id), asked)), ("not_found", why.clone()), "a retry gets the same answer");
@@ -395,7 +395,8 @@ fn a_state_survives_encoding_and_decoding() {
 fn each_service_has_a_user_of_its_own_and_keeps_it() {
     let mut log = Log::new();
     let spec = || Box::new(ServiceSpec { command: vec!["a".into()], ..ServiceSpec::default() });
-    let set = |log: &mut Log, name: &str| assert_eq!(log.apply(Command::ServiceSet { name: name.into(), spec: spec() }), Outcome::Done);
+    let set =
+        |log: &mut Log, name: &str| assert_eq!(log.apply(Command::ServiceSet { name: name.into(), spec: spec() }), CommandOutcome::Done);
     ["web", "db"].into_iter().for_each(|name| set(&mut log, name));
     let (web, db) = (log.state.user_of("web").expect("the service has a user"), log.state.user_of("db").expect("the service has a user"));
     assert!(web != db && USER_NUMBERS.contains(&web) && USER_NUMBERS.contains(&db), "{web} {db}");

@@ -1,7 +1,7 @@
 //! Tests the limits of a large cluster. The simulator plays one (`--nodes`).
 
 use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{cluster::settings::SettingsChange, command::Command};
 
 #[test]
@@ -11,7 +11,7 @@ fn more_than_64_nodes_need_a_finished_upgrade() {
         cluster.state.kinds_allowed = Some(kinds);
         for nodes in [most, most + 1] {
             for command in [Command::Configure(SettingsChange { max_nodes: Some(nodes), ..Default::default() }), Command::Scale(nodes)] {
-                assert_eq!(cluster.apply(command) == Outcome::Done, nodes == most, "{nodes} nodes with kind {kinds}");
+                assert_eq!(cluster.apply(command) == CommandOutcome::Done, nodes == most, "{nodes} nodes with kind {kinds}");
             }
         }
     }

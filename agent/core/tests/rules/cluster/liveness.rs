@@ -18,7 +18,7 @@ fn a_silent_node_is_lost_after_a_while_and_one_on_a_stopped_machine_at_once() {
 
     play.observed.hear(NodeId(2), NOW.mono - 200);
     let operation = play.instance(2).operation;
-    let seen = InstanceSeen {
+    let seen = InstanceObservation {
         id: "i-2".into(),
         operation: Some(operation),
         address: String::new(),
@@ -27,7 +27,11 @@ fn a_silent_node_is_lost_after_a_while_and_one_on_a_stopped_machine_at_once() {
         memory: None,
         zone: None,
     };
-    play.observed.described(&[seen], &[Known { operation, id: Some("i-2".into()), expected: true, node_address: None }], NOW.mono - 100);
+    play.observed.described(
+        &[seen],
+        &[RecordedInstance { operation, id: Some("i-2".into()), expected: true, node_address: None }],
+        NOW.mono - 100,
+    );
     assert_eq!(lost(&play), Some((2, "its machine is stopped".into())));
 }
 

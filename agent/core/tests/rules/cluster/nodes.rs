@@ -1,14 +1,14 @@
 //! Tests how the names and labels of nodes follow their configuration.
 
 use crate::support::log::{Log, joiner};
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::ids::NodeId,
     cluster::{
         node::{NodeState, Role},
         token::TokenLabels,
     },
-    command::{Command, Joiner},
+    command::{Command, JoiningNode},
 };
 use std::collections::BTreeMap;
 
@@ -30,9 +30,9 @@ impl Log {
             labels: Some(allowed.clone()),
             key: None,
         };
-        assert!(matches!(self.apply(create), Outcome::TokenCreated { .. }));
-        let joined = self.join(&token, Joiner { id: NodeId(id << 48), name: name.into(), ..joiner(id) });
-        assert!(matches!(joined, Outcome::Joined { .. }), "{joined:?}");
+        assert!(matches!(self.apply(create), CommandOutcome::TokenCreated { .. }));
+        let joined = self.join(&token, JoiningNode { id: NodeId(id << 48), name: name.into(), ..joiner(id) });
+        assert!(matches!(joined, CommandOutcome::Joined { .. }), "{joined:?}");
         self.becomes(id, NodeState::Ready);
     }
 
@@ -40,7 +40,7 @@ impl Log {
         self.apply(Command::NodeState { node: NodeId(id << 48), state, reason: String::new() });
     }
 
-    fn describe(&mut self, id: u64, name: &str, pairs: &[(&str, &str)]) -> Outcome {
+    fn describe(&mut self, id: u64, name: &str, pairs: &[(&str, &str)]) -> CommandOutcome {
         self.apply(Command::NodeDescribe { node: NodeId(id << 48), name: name.into(), labels: labels(pairs) })
     }
 
@@ -77,7 +77,7 @@ fn a_node_changes_only_the_labels_that_its_token_allows() {
     log.describe(2, "w", &[("zone", "b")]);
     assert_eq!(node(&log), labels(&[("disk", "ssd"), ("zone", "b")]));
     let refused = log.describe(2, "w", &[("vault", "yes")]);
-    assert!(matches!(refused, Outcome::Refused { code: "invalid", .. }), "{refused:?}");
+    assert!(matches!(refused, CommandOutcome::Refused { code: "invalid", .. }), "{refused:?}");
     assert_eq!(node(&log), labels(&[("disk", "ssd"), ("zone", "b")]));
     log.apply(Command::NodeDescribe { node: NodeId(1), name: "n1".into(), labels: labels(&[("vault", "yes")]) });
     assert_eq!(log.state.nodes[&NodeId(1)].labels, labels(&[("vault", "yes")]), "no token restricts the labels of the first node");

@@ -7,14 +7,14 @@ use disco_model::{
     base::ids::NodeId,
     cluster::{
         admin::AdminAccess,
-        authority::{Authorities, NextKeys},
+        authority::{NextCaKeys, TrustedCas},
         node::Role,
     },
     command::Command,
     io::Input,
-    projects::{project::Project, secret::SecretValue},
-    query::{Answer, Op, Peer, Principal},
-    services::task::Orders,
+    projects::{project::ProjectName, secret::SecretValue},
+    query::{Answer, ManagerContact, Principal, WriteOp},
+    services::task::NodeOrders,
 };
 
 /// The commands that administrators may send. The next two lists are for scripts and for deploy certificates. A command that is missing
@@ -108,14 +108,14 @@ fn commands() -> Vec<Command> {
     let all = all.chain(samples::values().into_iter().map(|(_, command)| command));
     let all = all.chain(samples::proposals().into_iter().map(|(_, proposal)| proposal.command));
     let in_first = |command| match command {
-        Command::Project { change, .. } => Command::Project { project: Project::FIRST, change },
+        Command::Project { change, .. } => Command::Project { project: ProjectName::FIRST, change },
         other => other,
     };
     all.map(in_first).collect()
 }
 
 /// Whether a new cluster refuses the request with the code `denied`. Refusals with other codes do not count.
-fn is_denied(principal: &Principal, op: &Op) -> bool {
+fn is_denied(principal: &Principal, op: &WriteOp) -> bool {
     let answer = World::new().ask(principal.clone(), op.clone());
     matches!(answer, Answer::Refused { code: "denied", .. })
 }
@@ -123,19 +123,19 @@ fn is_denied(principal: &Principal, op: &Op) -> bool {
 #[test]
 fn a_request_may_contain_only_commands_that_its_sender_is_allowed_to_send() {
     let script = |project| Principal::Script { term: World::new().term(), project };
-    let other = || Project::parse("shop").expect("the name is valid");
+    let other = || ProjectName::parse("shop").expect("the name is valid");
     let senders: [(Principal, &[&str]); 8] = [
         (Principal::Admin, ADMINS_MAY),
-        (script(Project::FIRST), SCRIPTS_MAY),
+        (script(ProjectName::FIRST), SCRIPTS_MAY),
         (script(other()), &[]),
-        (Principal::Deploy(Project::FIRST, None), DEPLOYS_MAY),
+        (Principal::Deploy(ProjectName::FIRST, None), DEPLOYS_MAY),
         (Principal::Deploy(other(), None), &[]),
         (Principal::Reader, &[]),
         (Principal::Node(NodeId(1)), &[]),
         (Principal::Joiner, &[]),
     ];
     for command in commands() {
-        let (name, op) = (name(&command), Op::Command(command));
+        let (name, op) = (name(&command), WriteOp::Command(command));
         for (sender, allowed) in &senders {
             assert_eq!(is_denied(sender, &op), !allowed.contains(&name.as_str()), "{sender:?} {name}");
         }
@@ -145,19 +145,19 @@ fn a_request_may_contain_only_commands_that_its_sender_is_allowed_to_send() {
 #[test]
 fn only_administrators_may_send_requests_that_the_leader_turns_into_commands() {
     let ops = [
-        Op::TokenCreate { role: Role::Worker, ttl_ms: 1, uses: 1, labels: None },
-        Op::NodeRemove("n1".into()),
-        Op::NodeDrain { node: "n1".into(), drain: true },
-        Op::NodePrefer { node: "n1".into(), role: Role::Worker },
-        Op::CaRotate(Box::new(NextKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8], term: 1 })),
-        Op::UpgradeFinish,
-        Op::SecretSet { project: Project::FIRST, name: "db".into(), value: SecretValue::new(vec![1]) },
+        WriteOp::TokenCreate { role: Role::Worker, ttl_ms: 1, uses: 1, labels: None },
+        WriteOp::NodeRemove("n1".into()),
+        WriteOp::NodeDrain { node: "n1".into(), drain: true },
+        WriteOp::NodePrefer { node: "n1".into(), role: Role::Worker },
+        WriteOp::CaRotate(Box::new(NextCaKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8], term: 1 })),
+        WriteOp::UpgradeFinish,
+        WriteOp::SecretSet { project: ProjectName::FIRST, name: "db".into(), value: SecretValue::new(vec![1]) },
     ];
-    let script = Principal::Script { term: World::new().term(), project: Project::FIRST };
+    let script = Principal::Script { term: World::new().term(), project: ProjectName::FIRST };
     for op in ops {
         assert!(!is_denied(&Principal::Admin, &op), "{op:?}");
         for sender in
-            [script.clone(), Principal::Deploy(Project::FIRST, None), Principal::Reader, Principal::Node(NodeId(1)), Principal::Joiner]
+            [script.clone(), Principal::Deploy(ProjectName::FIRST, None), Principal::Reader, Principal::Node(NodeId(1)), Principal::Joiner]
         {
             assert!(is_denied(&sender, &op), "{sender:?} {op:?}");
         }
@@ -168,13 +168,13 @@ fn only_administrators_may_send_requests_that_the_leader_turns_into_commands() {
 fn a_member_that_is_behind_admits_the_administrators_of_the_newest_answer() {
     let mut world = World::new();
     let (own, applied) = (world.authorities.clone(), world.replica.applied());
-    let newer = Authorities { admins: Some(AdminAccess { unlisted: true, ..AdminAccess::default() }), ..own.clone() };
+    let newer = TrustedCas { admins: Some(AdminAccess { unlisted: true, ..AdminAccess::default() }), ..own.clone() };
     assert_ne!(own, newer);
-    let answer = |index: u64, authorities: &Authorities| Input::ReportAnswered {
+    let answer = |index: u64, authorities: &TrustedCas| Input::ReportAnswered {
         leader: Some((NodeId(2), "127.0.0.2:5080".into())),
-        managers: vec![Peer { node: NodeId(2), address: "127.0.0.2:5080".into(), public_key: vec![2; 32] }],
+        managers: vec![ManagerContact { node: NodeId(2), address: "127.0.0.2:5080".into(), public_key: vec![2; 32] }],
         removed: vec![],
-        orders: Orders { index, ..Orders::default() },
+        orders: NodeOrders { index, ..NodeOrders::default() },
         authorities: authorities.clone(),
         leave_seat: None,
     };
@@ -193,9 +193,9 @@ fn a_certificate_for_monitoring_reads_the_status_and_the_events_only() {
     let mut is_denied = |request| matches!(world.request(Principal::Reader, request), Answer::Refused { code: "denied", .. });
     let read = |query| Request::Read { stale: true, query };
     assert!(!is_denied(read(Query::Status)) && !is_denied(read(Query::Events { after: 0, limit: 0 })));
-    let key = Query::ProjectKey { project: Project::FIRST, key: "k".into() };
-    for query in [Query::KvGet("k".into()), key, Query::Tokens, Query::Admins, Query::Secrets(Project::FIRST)] {
+    let key = Query::ProjectKey { project: ProjectName::FIRST, key: "k".into() };
+    for query in [Query::KvGet("k".into()), key, Query::Tokens, Query::Admins, Query::Secrets(ProjectName::FIRST)] {
         assert!(is_denied(read(query.clone())), "{query:?}");
     }
-    assert!(is_denied(Request::Eval { project: Project::FIRST, expression: "1".into() }) && is_denied(Request::Backup { index: 0 }));
+    assert!(is_denied(Request::Eval { project: ProjectName::FIRST, expression: "1".into() }) && is_denied(Request::Backup { index: 0 }));
 }

@@ -3,10 +3,10 @@
 use crate::support::plan::*;
 use disco_model::{
     cluster::node::{NodeRecord, NodeState},
-    io::Obstacle,
+    io::UnreachableCause,
     network::{
         dns::DnsProvider,
-        public::{Public, PublicName},
+        public::{PublicName, PublicSpec},
     },
     services::{
         service::{PortSpec, ServiceSpec},
@@ -17,22 +17,22 @@ use disco_model::{
 impl Play {
     /// Records that the leader's attempts to connect to the node have failed for `for_ms`, although messages from the node still arrive.
     fn hide(&mut self, id: u64, for_ms: u64) {
-        self.hide_behind(Obstacle::NoConnection, id, for_ms);
+        self.hide_behind(UnreachableCause::NoConnection, id, for_ms);
     }
 
-    fn hide_behind(&mut self, obstacle: Obstacle, id: u64, for_ms: u64) {
+    fn hide_behind(&mut self, obstacle: UnreachableCause, id: u64, for_ms: u64) {
         for at in [NOW.mono - for_ms, NOW.mono - for_ms + 2_000, NOW.mono] {
             self.observed.hear(NodeId(id), at);
             self.observed.tested(
                 NodeId(id),
-                Attempt { address: format!("127.0.0.{id}:5080"), obstacle: Some(obstacle), is_new: false },
+                ConnectAttempt { address: format!("127.0.0.{id}:5080"), obstacle: Some(obstacle), is_new: false },
                 at,
             );
         }
     }
 
     fn changes_voters(&self) -> bool {
-        self.decide().into_iter().any(|d| matches!(d, Decision::Change(Change::Joint { .. })))
+        self.decide().into_iter().any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. })))
     }
 }
 
@@ -40,11 +40,11 @@ impl Play {
 fn a_node_gets_its_first_seat_only_after_the_leader_has_called_it() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None)], &[1], &[]);
     let (heard, seat) = (NOW.mono, Decision::Propose(Command::MemberAssign(NodeId(2))));
-    play.observed = Observed::new(0);
+    play.observed = LeaderObservations::new(0);
     play.observed.described(&[], &[], NOW.mono);
     play.observed.hear(NodeId(2), heard);
-    assert_eq!(play.decide(), vec![Decision::Call(Call::Test { node: NodeId(2) })]);
-    play.observed.tested(NodeId(2), Attempt { address: "127.0.0.2:5080".into(), obstacle: None, is_new: false }, NOW.mono);
+    assert_eq!(play.decide(), vec![Decision::Call(PlannedCall::Test { node: NodeId(2) })]);
+    play.observed.tested(NodeId(2), ConnectAttempt { address: "127.0.0.2:5080".into(), obstacle: None, is_new: false }, NOW.mono);
     assert_eq!(play.decide(), vec![seat]);
 }
 
@@ -78,7 +78,7 @@ fn an_unreachable_voter_is_replaced_after_a_while_like_a_lost_one() {
     assert!(!play.changes_voters(), "the voter must stay, because it may soon be reachable again");
     play.hide(3, 31_000);
     assert!(!play.changes_voters(), "the time counts from the leader's first failed call");
-    play.observed = Observed::new(0);
+    play.observed = LeaderObservations::new(0);
     play.observed.described(&[], &[], NOW.mono);
     for id in [2, 3, 4] {
         play.observed.hear(NodeId(id), NOW.mono);
@@ -90,7 +90,7 @@ fn an_unreachable_voter_is_replaced_after_a_while_like_a_lost_one() {
 #[test]
 fn lost_large_packets_are_named() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None)], &[1], &[]);
-    play.hide_behind(Obstacle::LargePackets, 2, 5_000);
+    play.hide_behind(UnreachableCause::LargePackets, 2, 5_000);
     let problems = play.problems();
     assert!(problems.iter().any(|text| text.starts_with("large packets do not get through from n1 to n2")), "{problems:?}");
 }
@@ -99,7 +99,7 @@ fn lost_large_packets_are_named() {
 fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_ones() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, READY, None)], &[1], &[]);
     let names = vec![PublicName::parse("a.org").expect("a public name")];
-    let public = Some(Box::new(Public { names, ..Public::default() }));
+    let public = Some(Box::new(PublicSpec { names, ..PublicSpec::default() }));
     let spec = ServiceSpec {
         public,
         ports: vec![PortSpec { port: 80, public: None, udp: false, at: None, scope: None }],
@@ -134,7 +134,9 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
     (play.state.settings.dns, play.state.dns_names) = (Some(DnsProvider::Script), Some(["a.org".to_owned()].into()));
     play.state.instances.clear();
     let records = |play: &Play| {
-        let of = |decision| if let Decision::Call(Call::Dns { addresses, .. }) = decision { Some(format!("{addresses:?}")) } else { None };
+        let of = |decision| {
+            if let Decision::Call(PlannedCall::Dns { addresses, .. }) = decision { Some(format!("{addresses:?}")) } else { None }
+        };
         play.decide().into_iter().find_map(of).expect("the leader sets the records")
     };
     play.hide(2, 5_000);

@@ -4,7 +4,7 @@ use crate::{
     support::cluster::{Cluster, spec},
     volumes::copies::{complete, declared},
 };
-use disco_core::logic::state::{ClusterBackup, Outcome};
+use disco_core::logic::state::{ClusterBackup, CommandOutcome};
 use disco_model::{
     base::ids::{ClusterId, NodeId},
     cluster::node::NodeState,
@@ -12,7 +12,7 @@ use disco_model::{
     projects::secret::SecretValue,
     services::task::TaskState,
     volumes::{
-        backup_options::{Backups, Bucket},
+        backup_options::{BackupOptions, Bucket},
         volume::VolumeChange::*,
     },
 };
@@ -23,7 +23,7 @@ const NEW: NodeId = NodeId(11);
 /// a copy in a bucket, and `job` had finished.
 fn restored() -> Cluster {
     let bucket = Bucket { path: "b".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
-    let mut old = declared(Backups { bucket: Some(bucket), ..Backups::default() }, "copies of volumes");
+    let mut old = declared(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }, "copies of volumes");
     old.set("web", spec("a", 2));
     old.set("job", spec("a", 1));
     old.settle();
@@ -66,7 +66,7 @@ fn the_copies_of_the_old_cluster_are_only_read() {
     let mut cluster = restored();
     assert_eq!(
         cluster.apply(Command::Volume(FromCopy { name: "data".into(), node: NEW, repository: 2, import: 7, at_ms: None })),
-        Outcome::Done
+        CommandOutcome::Done
     );
     cluster.apply(Command::Volume(Filled(3)));
     assert_eq!((cluster.state.volume("data").map(|volume| volume.node), cluster.state.given_up_volumes().count()), (Some(NEW), 0));

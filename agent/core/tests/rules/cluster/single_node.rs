@@ -3,16 +3,16 @@
 use crate::support::single_node::{World, config, spec};
 use disco_core::logic::replica::{Config, Replica};
 use disco_model::{
-    base::ids::{ClusterId, MemberId, NodeId, Now, RequestId, Ticket},
+    base::ids::{ClusterId, MemberId, NodeId, Now, RequestId, RequestTicket},
     cluster::{
-        authority::{CertificateStatus, NextKeys},
-        condition::{Condition, NodeDisk},
+        authority::{CertificateStatus, NextCaKeys},
+        condition::{NodeCondition, NodeDisk},
         node::Role,
-        token::ShownToken,
+        token::PresentedToken,
     },
-    command::{Command, Joiner, KINDS_KNOWN},
+    command::{Command, JoiningNode, KINDS_KNOWN},
     io::{Effect, Input, Keyring},
-    query::{Answer, LogFacts, LogPosition, ManagerAddress, Op, Peer, Principal, Query, Request, View, Written},
+    query::{Answer, LogFacts, LogPosition, ManagerAddress, ManagerContact, Principal, Query, QueryResult, Request, WriteOp, WriteResult},
 };
 use std::collections::BTreeMap;
 
@@ -22,18 +22,18 @@ fn restarted(world: &World) -> World {
 }
 
 fn ask(world: &mut World, ticket: u64, request: Request) -> Answer {
-    world.input(Input::Request { ticket: Ticket(ticket), principal: Principal::Admin, request });
+    world.input(Input::Request { ticket: RequestTicket(ticket), principal: Principal::Admin, request });
     world.answers.remove(&ticket).expect("a cluster of one node answers at once")
 }
 
 fn set(world: &mut World, sequence: u64, key: &str, value: &str) -> Answer {
-    let op = Op::Command(Command::KvSet { key: key.into(), value: value.as_bytes().to_vec() });
+    let op = WriteOp::Command(Command::KvSet { key: key.into(), value: value.as_bytes().to_vec() });
     ask(world, sequence, Request::Write { id: RequestId { client: 1, sequence }, op })
 }
 
 fn get(world: &mut World, key: &str) -> Option<Vec<u8>> {
     match ask(world, 99, Request::Read { stale: false, query: Query::KvGet(key.into()) }) {
-        Answer::Read { view: View::Kv { value, .. }, .. } => value,
+        Answer::Read { view: QueryResult::Kv { value, .. }, .. } => value,
         other => panic!("{other:?}"),
     }
 }
@@ -42,7 +42,7 @@ fn get(world: &mut World, key: &str) -> Option<Vec<u8>> {
 fn a_cluster_of_one_leads_at_once_and_keeps_what_it_acknowledged() {
     let mut world = World::new();
     let first_answer = set(&mut world, 1, "a", "1");
-    assert!(matches!(first_answer, Answer::Written { result: Written::Done, .. }), "{first_answer:?}");
+    assert!(matches!(first_answer, Answer::Written { result: WriteResult::Done, .. }), "{first_answer:?}");
     assert_eq!(set(&mut world, 1, "a", "other"), first_answer, "a retried request gets the first answer");
     assert_eq!(get(&mut world, "a").as_deref(), Some(&b"1"[..]));
 
@@ -81,12 +81,12 @@ impl State {
 fn bad_requests_are_refused_with_the_reason_and_change_nothing() {
     let mut world = World::new();
     let id = |sequence| RequestId { client: 1, sequence };
-    let cases: [(u64, Op, &str); 5] = [
-        (11, Op::Command(Command::Scale(0)), "not 0"),
-        (12, Op::Command(Command::Scale(17)), "max_nodes"),
-        (13, Op::Command(Command::KvSet { key: String::new(), value: vec![] }), "1 to 256"),
-        (14, Op::NodeRemove("nobody".into()), "nobody"),
-        (15, Op::Command(Command::KvSet { key: "k".into(), value: vec![0; 70_000] }), "70000"),
+    let cases: [(u64, WriteOp, &str); 5] = [
+        (11, WriteOp::Command(Command::Scale(0)), "not 0"),
+        (12, WriteOp::Command(Command::Scale(17)), "max_nodes"),
+        (13, WriteOp::Command(Command::KvSet { key: String::new(), value: vec![] }), "1 to 256"),
+        (14, WriteOp::NodeRemove("nobody".into()), "nobody"),
+        (15, WriteOp::Command(Command::KvSet { key: "k".into(), value: vec![0; 70_000] }), "70000"),
     ];
     for (sequence, op, part) in cases {
         match ask(&mut world, sequence, Request::Write { id: id(sequence), op: op.clone() }) {
@@ -101,22 +101,23 @@ fn bad_requests_are_refused_with_the_reason_and_change_nothing() {
 fn a_new_leader_decides_about_a_join_only_when_its_state_is_up_to_date() {
     let mut world = World::new();
     let before = world.disk.hard_state.clone();
-    let token = world.ask(Principal::Admin, Op::TokenCreate { role: Role::Worker, ttl_ms: 60_000, uses: 1, labels: None });
-    let Answer::Written { result: Written::TokenCreated { token, .. }, .. } = token else { panic!("{token:?}") };
+    let token = world.ask(Principal::Admin, WriteOp::TokenCreate { role: Role::Worker, ttl_ms: 60_000, uses: 1, labels: None });
+    let Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } = token else { panic!("{token:?}") };
     let secret = token.rsplit('-').next().expect("the secret is the token's last part");
-    let token = ShownToken::new(secret, disco_core::logic::token::key_of(secret));
+    let token = PresentedToken::new(secret, disco_core::logic::token::key_of(secret));
     let public_key = vec![2; 32];
     let (id, name, address) = (NodeId(2), "n2".into(), "127.0.0.1:2".into());
     let (labels, instance) = (BTreeMap::new(), None);
-    let node = Joiner { id, name, address, public_key, cpus: 1, memory: 1, labels, instance, commands_known: KINDS_KNOWN };
+    let node = JoiningNode { id, name, address, public_key, cpus: 1, memory: 1, labels, instance, commands_known: KINDS_KNOWN };
 
     // Restart from a disk that contains the log entry for the token, but no record that the entry is committed. Make the disk slow, so that
     // join requests arrive before the node can act as the leader.
     let now = Now { mono: 1000, wall: 1_000_000 };
-    let mut replica = Replica::new(config(false), disco_model::io::Restored { hard_state: before, ..world.disk }, 1, now).expect("starts");
+    let mut replica =
+        Replica::new(config(false), disco_model::io::StoredState { hard_state: before, ..world.disk }, 1, now).expect("starts");
     for ticket in 0..20 {
         let request = Request::Join { token: token.clone(), node: node.clone() };
-        replica.handle(Input::Request { ticket: Ticket(ticket), principal: Principal::Joiner, request }, now);
+        replica.handle(Input::Request { ticket: RequestTicket(ticket), principal: Principal::Joiner, request }, now);
         let mut written = None;
         while let Some(effect) = replica.poll_effect() {
             match effect {
@@ -136,11 +137,11 @@ fn a_new_leader_decides_about_a_join_only_when_its_state_is_up_to_date() {
 fn prepared_ca_keys_are_replaced_only_if_their_rotation_has_not_begun() {
     let mut world = World::new();
     let offer_keys = |world: &mut World, ca: u8| {
-        let next = Some(NextKeys { ca: vec![ca], ca_key: vec![ca], join_key: vec![ca], term: 1 });
+        let next = Some(NextCaKeys { ca: vec![ca], ca_key: vec![ca], join_key: vec![ca], term: 1 });
         let keyring = Keyring { ca_key: vec![1], join_key: vec![2; 32], secrets_key: vec![3; 32], epoch: 0, next };
         world.asked += 1;
         let ticket = world.asked;
-        world.input(Input::AddMember { ticket: Ticket(ticket), from: NodeId(1), member: MemberId(1), keyring });
+        world.input(Input::AddMember { ticket: RequestTicket(ticket), from: NodeId(1), member: MemberId(1), keyring });
         matches!(world.answers.remove(&ticket), Some(Answer::Written { .. }))
     };
     let certificates_from = |ca: u8| {
@@ -161,7 +162,7 @@ fn a_full_disk_is_a_problem_until_it_has_room_again() {
     let mut world = World::new();
     for free in [Some(1 << 20), None] {
         let disk = NodeDisk { name: "/var/lib/disco".into(), is_system: true };
-        world.input(Input::Conditions(Vec::from_iter(free.map(|free| Condition::DiskFull { disk, free, lacks_inodes: false }))));
+        world.input(Input::Conditions(Vec::from_iter(free.map(|free| NodeCondition::DiskFull { disk, free, lacks_inodes: false }))));
         let problems = world.status(Query::Status).problem_texts();
         assert_eq!(problems.iter().any(|text| text.contains("is almost full")), free.is_some(), "{problems:?}");
     }
@@ -184,7 +185,7 @@ fn only_a_member_whose_log_is_ahead_can_name_new_managers() {
     let config = Config { seeds: vec![ManagerAddress::unknown("127.0.0.2:1".into())], ..config(false) };
     let mut replica = Replica::new(config, world.disk.clone(), 1, world.now).expect("the replica starts");
     let mut is_accepted = |index| {
-        let named = Peer { node: NodeId(7), address: "127.0.0.7:1".into(), public_key: vec![7; 32] };
+        let named = ManagerContact { node: NodeId(7), address: "127.0.0.7:1".into(), public_key: vec![7; 32] };
         let log = LogFacts { committed: LogPosition { term: 1, index }, ..LogFacts::default() };
         replica.handle(Input::MembersNamed(vec![named], log), world.now);
         std::iter::from_fn(|| replica.poll_effect()).any(|effect| match effect {

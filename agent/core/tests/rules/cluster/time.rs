@@ -4,22 +4,22 @@ use crate::support::single_node::World;
 use disco_core::logic::token::key_of;
 use disco_model::{
     base::{
-        ids::{NodeId, RequestId, Ticket},
+        ids::{NodeId, RequestId, RequestTicket},
         limits::{ANSWERS_KEPT_MS, CLIENTS_MAX, SET_BACK_AFTER_MS},
     },
     cluster::{
-        authority::{CertificateStatus, NextKeys},
+        authority::{CertificateStatus, NextCaKeys},
         node::Role,
-        token::ShownToken,
+        token::PresentedToken,
     },
-    command::{Command, Joiner, KINDS_KNOWN},
+    command::{Command, JoiningNode, KINDS_KNOWN},
     io::Input,
     network::{
-        ingress::{VisitorLimit, VisitorTrouble},
+        ingress::{VisitorLimit, VisitorProblem},
         table::NetworkLimit,
     },
     problem::Problem,
-    query::{Answer, Op, Principal, Query, Report, Request, StatusView, View, Written},
+    query::{Answer, NodeReport, Principal, Query, QueryResult, Request, StatusView, WriteOp, WriteResult},
 };
 use std::collections::BTreeMap;
 
@@ -37,19 +37,19 @@ fn in_2027() -> World {
 fn ask(world: &mut World, principal: Principal, request: Request) -> Answer {
     world.asked += 1;
     let ticket = world.asked;
-    world.input(Input::Request { ticket: Ticket(ticket), principal, request });
+    world.input(Input::Request { ticket: RequestTicket(ticket), principal, request });
     world.answers.remove(&ticket).expect("a cluster of one node answers at once")
 }
 
 fn token(world: &mut World, ttl_ms: u64) -> String {
-    match world.ask(Principal::Admin, Op::TokenCreate { role: Role::Worker, ttl_ms, uses: 9, labels: None }) {
-        Answer::Written { result: Written::TokenCreated { token, .. }, .. } => token.splitn(3, '-').nth(2).expect("three parts").into(),
+    match world.ask(Principal::Admin, WriteOp::TokenCreate { role: Role::Worker, ttl_ms, uses: 9, labels: None }) {
+        Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } => token.splitn(3, '-').nth(2).expect("three parts").into(),
         other => panic!("{other:?}"),
     }
 }
 
 fn join(world: &mut World, secret: &str, id: u64) -> Answer {
-    let node = Joiner {
+    let node = JoiningNode {
         id: NodeId(id),
         name: format!("n{id}"),
         address: format!("127.0.0.{id}:1"),
@@ -60,7 +60,7 @@ fn join(world: &mut World, secret: &str, id: u64) -> Answer {
         instance: None,
         commands_known: KINDS_KNOWN,
     };
-    ask(world, Principal::Joiner, Request::Join { token: ShownToken::new(secret, key_of(secret)), node })
+    ask(world, Principal::Joiner, Request::Join { token: PresentedToken::new(secret, key_of(secret)), node })
 }
 
 fn report(world: &mut World, id: u64, memory: u64, wall_ms: u64) {
@@ -72,9 +72,9 @@ fn report_of(
     id: u64,
     memory: u64,
     wall_ms: u64,
-    change: impl FnOnce(&mut Report),
-) -> disco_model::services::task::Orders {
-    let mut report = Report {
+    change: impl FnOnce(&mut NodeReport),
+) -> disco_model::services::task::NodeOrders {
+    let mut report = NodeReport {
         node: NodeId(id),
         boot: 1,
         applied: 0,
@@ -113,7 +113,7 @@ fn report_of(
 
 fn status(world: &mut World) -> StatusView {
     match ask(world, Principal::Admin, Request::Read { stale: true, query: Query::Status }) {
-        Answer::Read { view: View::Status(status), .. } => *status,
+        Answer::Read { view: QueryResult::Status(status), .. } => *status,
         other => panic!("{other:?}"),
     }
 }
@@ -122,7 +122,7 @@ fn status(world: &mut World) -> StatusView {
 fn a_node_that_starts_again_stays_ready_for_the_next_stage_of_a_new_ca() {
     let mut world = in_2027();
     let secret = token(&mut world, HOUR);
-    world.ask(Principal::Admin, Op::CaRotate(Box::new(NextKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8], term: 1 })));
+    world.ask(Principal::Admin, WriteOp::CaRotate(Box::new(NextCaKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8], term: 1 })));
     join(&mut world, &secret, 2);
     let ready = CertificateStatus { newest_trusted_ca: disco_core::logic::token::ca_mark(&[8]), ..CertificateStatus::default() };
     let wall_ms = world.now.wall;
@@ -138,7 +138,7 @@ fn a_clock_that_was_300_days_ahead_does_not_stop_the_clusters_time() {
     let mut world = in_2027();
     world.now.wall += DAYS_300;
     world.advance(1_000);
-    world.ask(Principal::Admin, Op::Command(Command::KvDelete("k".into())));
+    world.ask(Principal::Admin, WriteOp::Command(Command::KvDelete("k".into())));
     assert!(world.replica.state().stamp_ms > 1_800_000_000_000 + DAYS_300, "the clock of the only voter sets the cluster's time");
     world.now.wall -= DAYS_300;
 
@@ -198,7 +198,7 @@ fn new_clients_wait_while_too_many_recent_ones_are_remembered() {
     let mut world = in_2027();
     let write = |world: &mut World, client: u64| {
         let id = RequestId { client, sequence: 1 };
-        ask(world, Principal::Admin, Request::Write { id, op: Op::Command(Command::KvDelete("k".into())) })
+        ask(world, Principal::Admin, Request::Write { id, op: WriteOp::Command(Command::KvDelete("k".into())) })
     };
     let first = write(&mut world, 10);
     let busy = (11..12 + CLIENTS_MAX as u64).filter(|client| write(&mut world, *client) == Answer::Busy).count();
@@ -260,7 +260,7 @@ fn a_limit_for_visitors_is_a_problem_while_it_lasts_and_one_event() {
     let secret = token(&mut world, HOUR);
     join(&mut world, &secret, 2);
     for (addresses, events) in [(&["192.0.2.1"][..], 2), (&["192.0.2.2", "192.0.2.3"], 2), (&[], 2), (&["192.0.2.1"], 4)] {
-        let troubles = || addresses.iter().map(|address| VisitorTrouble::Limit(VisitorLimit::Address((*address).into())));
+        let troubles = || addresses.iter().map(|address| VisitorProblem::Limit(VisitorLimit::Address((*address).into())));
         let wall = world.now.wall;
         report_of(&mut world, 2, 1 << 30, wall, |report| report.network_limits = troubles().map(NetworkLimit::Visitors).collect());
         world.input(disco_model::io::Input::VisitorTroubles(troubles().collect()));

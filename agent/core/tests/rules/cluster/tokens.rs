@@ -2,27 +2,27 @@
 
 use crate::support::single_node::{World, config};
 use disco_core::logic::{
-    replica::{Build, Config},
+    replica::{BuildFeatures, Config},
     token,
 };
 use disco_model::{
-    base::ids::{NodeId, Now, Ticket},
-    cluster::{node::Role, token::ShownToken},
-    command::{Joiner, KINDS_BEFORE_CEILING, KINDS_KNOWN},
-    io::{Input, Restored},
-    query::{Answer, Op, Principal, Request, Written},
+    base::ids::{NodeId, Now, RequestTicket},
+    cluster::{node::Role, token::PresentedToken},
+    command::{JoiningNode, KINDS_BEFORE_CEILING, KINDS_KNOWN},
+    io::{Input, StoredState},
+    query::{Answer, Principal, Request, WriteOp, WriteResult},
 };
 use std::collections::BTreeMap;
 
 fn ask(world: &mut World, request: Request) -> Answer {
     world.asked += 1;
-    world.input(Input::Request { ticket: Ticket(world.asked), principal: Principal::Joiner, request });
+    world.input(Input::Request { ticket: RequestTicket(world.asked), principal: Principal::Joiner, request });
     world.answers.remove(&world.asked).expect("a cluster of one node answers at once")
 }
 
 /// The answers to a download and to the join of a new node.
-fn fetch_and_join(world: &mut World, token: &ShownToken, id: u8) -> (Answer, Answer) {
-    let node = Joiner {
+fn fetch_and_join(world: &mut World, token: &PresentedToken, id: u8) -> (Answer, Answer) {
+    let node = JoiningNode {
         id: NodeId(id.into()),
         name: format!("n{id}"),
         address: format!("127.0.0.1:{id}"),
@@ -38,21 +38,21 @@ fn fetch_and_join(world: &mut World, token: &ShownToken, id: u8) -> (Answer, Ans
 
 #[test]
 fn a_plain_token_works_until_the_upgrade_is_finished_and_its_proof_works_afterwards() {
-    let older = Config { build: Build { kinds_known: KINDS_BEFORE_CEILING, ..Build::default() }, ..config(true) };
-    let mut world = World::boot(older, Restored::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new());
+    let older = Config { build: BuildFeatures { kinds_known: KINDS_BEFORE_CEILING, ..BuildFeatures::default() }, ..config(true) };
+    let mut world = World::boot(older, StoredState::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new());
     world.advance(5_000);
-    let created = world.ask(Principal::Admin, Op::TokenCreate { role: Role::Worker, ttl_ms: 3_600_000, uses: 9, labels: None });
-    let Answer::Written { result: Written::TokenCreated { token, .. }, .. } = created else { panic!("{created:?}") };
+    let created = world.ask(Principal::Admin, WriteOp::TokenCreate { role: Role::Worker, ttl_ms: 3_600_000, uses: 9, labels: None });
+    let Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } = created else { panic!("{created:?}") };
     let secret = token.splitn(3, '-').last().expect("the secret is the last part");
-    let proved = ShownToken::new(secret, token::key_of(secret));
-    let plain = ShownToken { sent: true, ..proved.clone() };
+    let proved = PresentedToken::new(secret, token::key_of(secret));
+    let plain = PresentedToken { sent: true, ..proved.clone() };
 
     let mut world = world.restart();
     world.advance(5_000);
     let before = fetch_and_join(&mut world, &plain, 2);
     assert!(matches!(before, (Answer::Written { .. }, Answer::Joined(_))), "{before:?}");
 
-    let finished = world.ask(Principal::Admin, Op::UpgradeFinish);
+    let finished = world.ask(Principal::Admin, WriteOp::UpgradeFinish);
     assert!(matches!(finished, Answer::Written { .. }), "{finished:?}");
     let mut world = world.restart();
     world.advance(5_000);

@@ -1,30 +1,30 @@
 //! `disco upgrade --finish` succeeds only if it allows what the leader's program knows.
 
 use crate::support::single_node::{World, config};
-use disco_core::logic::replica::{Build, Config};
+use disco_core::logic::replica::{BuildFeatures, Config};
 use disco_model::{
     base::ids::Now,
     command::KINDS_KNOWN,
-    io::{Input, Restored},
-    query::{Answer, Op, Principal},
+    io::{Input, StoredState},
+    query::{Answer, Principal, WriteOp},
 };
 use std::collections::BTreeMap;
 
 #[test]
 fn an_upgrade_is_not_finished_while_the_leader_is_recorded_with_its_former_program() {
     let before = KINDS_KNOWN - 1;
-    let older = Config { build: Build { kinds_known: before, ..Build::default() }, ..config(true) };
-    let mut world = World::boot(older, Restored::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new());
+    let older = Config { build: BuildFeatures { kinds_known: before, ..BuildFeatures::default() }, ..config(true) };
+    let mut world = World::boot(older, StoredState::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new());
     world.advance(5_000);
 
     let mut world = World::boot(Config { on_trial: Some(before), ..config(false) }, world.disk, world.now, BTreeMap::new());
     world.advance(5_000);
-    let early = world.ask(Principal::Admin, Op::UpgradeFinish);
+    let early = world.ask(Principal::Admin, WriteOp::UpgradeFinish);
     assert!(matches!(early, Answer::Refused { code: "too_old", .. }), "{early:?}");
 
     world.input(Input::Confirmed);
     world.advance(5_000);
-    let finished = world.ask(Principal::Admin, Op::UpgradeFinish);
+    let finished = world.ask(Principal::Admin, WriteOp::UpgradeFinish);
     assert!(matches!(finished, Answer::Written { .. }), "{finished:?}");
     assert_eq!(world.replica.state().kinds_allowed(), KINDS_KNOWN);
 }

@@ -14,10 +14,10 @@ fn a_second_node_gets_a_seat_is_added_and_learns() {
 
     let second = play.state.nodes.get_mut(&NodeId(2)).expect("the node exists");
     second.member = Some(MemberId(50));
-    assert_eq!(play.decide(), vec![Decision::Call(Call::AddMember { node: NodeId(2), member: MemberId(50) })]);
+    assert_eq!(play.decide(), vec![Decision::Call(PlannedCall::AddMember { node: NodeId(2), member: MemberId(50) })]);
 
     play.observed.member_added(MemberId(50));
-    assert_eq!(play.decide(), vec![Decision::Change(Change::AddLearner(MemberId(50)))]);
+    assert_eq!(play.decide(), vec![Decision::Change(MembershipChange::AddLearner(MemberId(50)))]);
 
     play.state.nodes.get_mut(&NodeId(2)).expect("the node exists").seated = true;
     play.group.learners = vec![MemberId(50)];
@@ -32,13 +32,13 @@ fn three_nodes_vote_once_the_learners_have_caught_up() {
     play.lagging.clear();
     assert_eq!(play.decide(), vec![joint(&[2, 3], &[], &[])]);
     play.group.outgoing = vec![MemberId(1)];
-    assert_eq!(play.decide(), vec![Decision::Change(Change::LeaveJoint)]);
+    assert_eq!(play.decide(), vec![Decision::Change(MembershipChange::LeaveJoint)]);
 }
 
 #[test]
 fn a_dead_voter_keeps_its_seat_until_another_node_can_take_it() {
     let three = [(1, READY, Some(1)), (2, READY, Some(2)), (3, LOST, Some(3))];
-    let votes = |play: &Play| play.decide().into_iter().any(|d| matches!(d, Decision::Change(Change::Joint { .. })));
+    let votes = |play: &Play| play.decide().into_iter().any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. })));
     let mut play3 = play(&three, &[1, 2, 3], &[]);
     play3.state.settings.replace_after_ms = None;
     play3.state.nodes.get_mut(&NodeId(3)).expect("the node exists").since_ms = NOW.wall - 59_000;
@@ -74,7 +74,7 @@ fn a_new_leader_relies_only_on_nodes_that_have_reported_to_it() {
     for id in [4, 5] {
         play.state.nodes.get_mut(&NodeId(id)).expect("the node exists").since_ms = NOW.wall - 61_000;
     }
-    play.observed = Observed::new(NOW.mono);
+    play.observed = LeaderObservations::new(NOW.mono);
     play.observed.described(&[], &[], NOW.mono);
     play.observed.hear(NodeId(4), NOW.mono);
     play.observed.hear(NodeId(5), NOW.mono);
@@ -88,7 +88,7 @@ fn a_new_leader_relies_only_on_nodes_that_have_reported_to_it() {
 fn a_promoted_node_takes_a_seat_and_a_demoted_one_gives_it_up() {
     let four = [(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, Some(4))];
     let calm = || play(&four, &[1, 2, 3], &[4]);
-    assert!(!calm().decide().iter().any(|d| matches!(d, Decision::Change(Change::Joint { .. }))), "no swap is needed");
+    assert!(!calm().decide().iter().any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. }))), "no swap is needed");
 
     let mut promoted = calm();
     promoted.state.nodes.get_mut(&NodeId(2)).expect("the node exists").memory = 4 << 30;
@@ -102,7 +102,7 @@ fn a_promoted_node_takes_a_seat_and_a_demoted_one_gives_it_up() {
     demoted.state.nodes.get_mut(&NodeId(4)).expect("the node exists").state = LOST;
     demoted.state.settings.replace_after_ms = None;
     assert!(
-        !demoted.decide().iter().any(|d| matches!(d, Decision::Change(Change::Joint { .. }))),
+        !demoted.decide().iter().any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. }))),
         "without a replacement, the demoted node keeps its seat"
     );
 
@@ -240,12 +240,12 @@ fn scaling_down_takes_nodes_out_of_the_group_before_it_ends_their_machines() {
     let decisions = play.decide();
     assert_eq!(&decisions[..2], &[remove(2), remove(3)]);
     assert!(
-        !decisions.iter().any(|d| matches!(d, Decision::Call(Call::Terminate { .. }))),
+        !decisions.iter().any(|d| matches!(d, Decision::Call(PlannedCall::Terminate { .. }))),
         "a machine must not end while its node is in the cluster"
     );
 
     play.state.nodes.retain(|id, _| *id == NodeId(1));
-    let ended = play.decide().into_iter().filter(|d| matches!(d, Decision::Call(Call::Terminate { .. }))).count();
+    let ended = play.decide().into_iter().filter(|d| matches!(d, Decision::Call(PlannedCall::Terminate { .. }))).count();
     assert_eq!(ended, 2);
 }
 
@@ -277,7 +277,7 @@ fn a_leader_that_is_removed_makes_the_learner_a_voter_and_transfers_leadership()
 #[test]
 fn a_node_outside_the_group_gives_up_its_seat_before_it_gets_another() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[]);
-    assert_eq!(play.decide(), vec![Decision::Call(Call::RemoveMember { node: NodeId(2), member: MemberId(2) })]);
+    assert_eq!(play.decide(), vec![Decision::Call(PlannedCall::RemoveMember { node: NodeId(2), member: MemberId(2) })]);
     play.observed.member_removed(MemberId(2));
     assert_eq!(play.decide(), vec![Decision::Propose(Command::MemberClear(NodeId(2)))]);
 }

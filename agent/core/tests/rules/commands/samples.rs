@@ -10,14 +10,14 @@ use disco_model::{
         ids::{ClusterId, NodeId, OperationId, RequestId},
     },
     cluster::{
-        admin::{Issuer, PublicKey, Scope},
-        authority::{CertificateStatus, Stage},
-        condition::RoomStep,
+        admin::{AdminScope, CertificateRequester, PublicKey},
+        authority::{CertificateStatus, RotationStage},
+        condition::DiskCleanupStep,
         node::{NodeState, Role},
         settings::{BelowMin, SettingsChange},
-        token::{Credential, TokenKey},
+        token::{JoinCredential, TokenKey},
     },
-    command::{Command, Joiner, ProjectChange, Proposal},
+    command::{Command, JoiningNode, ProjectChange, Proposal},
     machines::{
         instance::{EndReason, InstanceDesired, InstanceState},
         load::{LoadChange, NodeRange, NodeRangeChange, ReplicaRange},
@@ -25,25 +25,25 @@ use disco_model::{
     network::{
         certificate::{CertificateAuthority, CertificateChange},
         dns::DnsProvider,
-        ingress::{VisitorLimit, VisitorTrouble},
+        ingress::{VisitorLimit, VisitorProblem},
     },
     projects::{
         builds::{BuildOptions, BuildOrder},
         change::LinkTarget,
         deploy,
-        permissions::Rights,
-        project::Project,
+        permissions::Permissions,
+        project::ProjectName,
         script::Declaration,
-        version::{StackSecret, Version},
+        version::{ProjectVersion, StackSecret},
     },
     services::{
-        health::{Check, HttpCheck, Milestone},
+        health::{HealthCheck, HttpCheck, WaitCondition},
         service::{Replicas, RestartPolicy, ServiceSpec},
         service_record::Rollout,
-        task::{Exit, HeldFiles, TaskNumber, TaskSeen, TaskState},
+        task::{HeldFiles, ProcessExit, TaskNumber, TaskReport, TaskState},
     },
     volumes::{
-        backup_options::{Backup, Backups, Bucket},
+        backup_options::{BackupOptions, Bucket, VolumeBackupOptions},
         copies::{CopyFacts, CopyRecord, MoveStep},
         disk::DiskChange,
         volume::VolumeChange,
@@ -83,7 +83,7 @@ samples! {
     NodeRemove: [Command::NodeRemove(NodeId(2))],
     InstanceSet: [instance_set(InstanceDesired::Stopped)],
     Destroy: [Command::Destroy],
-    Join: [join(Credential::Token("t1".into()))],
+    Join: [join(JoinCredential::Token("t1".into()))],
     NodeUpdate: [Command::NodeUpdate { node: NodeId(2), address: "10.0.0.2:5080".into(), cpus: 2, memory: 1 << 30, commands_known: 5 }],
     NodeState: [node_state(NodeState::Ready)],
     MemberAssign: [Command::MemberAssign(NodeId(2))],
@@ -108,12 +108,12 @@ samples! {
     TaskPlace: [Command::TaskPlace { service: "web".into(), version: 1, node: NodeId(2) }],
     TaskStop: [Command::TaskStop(TaskNumber(1))],
     TaskForget: [Command::TaskForget(TaskNumber(1))],
-    TaskSeen: [task_seen(TaskState::Running, Exit::Code(1), None), task_seen(TaskState::Starting, Exit::Code(1), Some(40)), holding_files()],
+    TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files()],
     RolloutEnded: [rolled(Rollout::Done)],
     NodePrefer: [Command::NodePrefer { node: NodeId(2), role: Role::Worker }],
     MinNodes: [Command::MinNodes { below: true, live: 1 }],
     CaIntroduce: [Command::CaIntroduce(vec![8; 4])],
-    CaAdvance: [ca_advance(Stage::Introduced)],
+    CaAdvance: [ca_advance(RotationStage::Introduced)],
     NodeCertificateStatus: [Command::NodeCertificateStatus {
         node: NodeId(2),
         certificate_status: CertificateStatus { newest_trusted_ca: 1, newest_signing_ca: 2, server_ca: 3 },
@@ -124,18 +124,18 @@ samples! {
     Certificate: [Command::Certificate(CertificateChange::Forget("example.org".into()))],
     Volume: [Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })],
     ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
-    NodeRoom: [Command::NodeRoom { node: NodeId(1), step: RoomStep::Freed(1 << 20) }],
+    NodeRoom: [Command::NodeRoom { node: NodeId(1), step: DiskCleanupStep::Freed(1 << 20) }],
     NodePortInUse: [Command::NodePortInUse { node: NodeId(1), found: disco_model::network::link::PortInUse { port: disco_model::network::link::PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: Some("127.0.0.1".into()) }, only_ipv6: false, holder: "sshd".into() } }],
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer().into() }],
     NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
-    NodeDocker: [Command::NodeDocker { node: NodeId(1), docker: Some(Box::new(disco_model::services::docker::DockerSeen { socket: "/run/docker.sock".into(), trouble: Some("late".into()), containers: [("pg".into(), Default::default())].into() })) }],
+    NodeDocker: [Command::NodeDocker { node: NodeId(1), docker: Some(Box::new(disco_model::services::docker::DockerObservation { socket: "/run/docker.sock".into(), trouble: Some("late".into()), containers: [("pg".into(), Default::default())].into() })) }],
     BuildStart: [Command::BuildStart(BuildOrder { project: Default::default(), architecture: "x86_64".into(), secrets: Vec::new(), options: Some(build_options()) }.into())],
     ImageRemove: [Command::ImageRemove("app:latest".into())],
     ServiceImage: [Command::ServiceImage { service: "web".into(), image: container().image }],
     ServiceDue: [Command::ServiceDue { service: "web".into(), due_ms: Some(1_000), next_ms: 2_000, node: Some(NodeId(2)) }],
     NodeDescribe: [Command::NodeDescribe { node: NodeId(2), name: "n2".into(), labels: texts("zone") }],
     ServiceMigrate: [Command::ServiceMigrate("web".into())],
-    NodeVisitors: [Command::NodeVisitors { node: NodeId(1), trouble: VisitorTrouble::Limit(VisitorLimit::Share("web".into())) }],
+    NodeVisitors: [Command::NodeVisitors { node: NodeId(1), trouble: VisitorProblem::Limit(VisitorLimit::Share("web".into())) }],
     NodeDiffered: [Command::NodeDiffered { node: NodeId(1), had_writes: true }],
     Noticed: [Command::Noticed(texts("node n2 lost"))],
     ServiceRun: [Command::ServiceRun("web".into())],
@@ -144,7 +144,7 @@ samples! {
     Piece: [Command::Piece { at: 0, bytes: disco_model::base::codec::encode(&Command::Scale(3)), is_last: true }],
     ClientsForget: [Command::ClientsForget(300)],
     Project: [in_project(ProjectChange::ModulesRollback)],
-    AdminIssue: [admin_issue(Issuer::Socket(NodeId(1)), None), admin_issue(Issuer::Socket(NodeId(1)), Some(Scope::Deploy(Project::FIRST, Rights::default())))],
+    AdminIssue: [admin_issue(CertificateRequester::Socket(NodeId(1)), None), admin_issue(CertificateRequester::Socket(NodeId(1)), Some(AdminScope::Deploy(ProjectName::FIRST, Permissions::default())))],
     AdminRevoke: [Command::AdminRevoke { name: "anna".into(), last: true }],
 }
 
@@ -169,7 +169,7 @@ pub fn values() -> Vec<(&'static str, Command)> {
     all.extend(instance_states.map(|(name, value)| (name, instance_seen(value))));
     all.extend(values!(EndReason: TooMany, Lost, NeverJoined).map(|(name, value)| (name, instance_end(value))));
     all.extend(values!(NodeState: Joining, Ready, Draining, Lost).map(|(name, value)| (name, node_state(value))));
-    all.extend(values!(Credential: Token("t1".into()), Launch(operation)).map(|(name, value)| (name, join(value))));
+    all.extend(values!(JoinCredential: Token("t1".into()), Launch(operation)).map(|(name, value)| (name, join(value))));
     let below = |value| Command::Configure(SettingsChange { below_min: Some(value), ..SettingsChange::default() });
     let dns = |value| Command::Configure(SettingsChange { dns: Some(value), ..SettingsChange::default() });
     all.extend(values!(DnsProvider: People, Route53, Script, Provider).map(|(name, value)| (name, dns(value))));
@@ -179,21 +179,21 @@ pub fn values() -> Vec<(&'static str, Command)> {
     all.extend(replicas.map(|(name, value)| (name, service_set(spec(value, RestartPolicy::Always)))));
     let policies = values!(RestartPolicy: Always, OnFailure, Never);
     all.extend(policies.map(|(name, value)| (name, service_set(spec(Replicas::Count(2), value)))));
-    let checks = values!(Check: Off, Command(vec!["up".into()]), Http(HttpCheck { port: 80, path: "/".into() }), Tcp(80));
+    let checks = values!(HealthCheck: Off, Command(vec!["up".into()]), Http(HttpCheck { port: 80, path: "/".into() }), Tcp(80));
     let checked = |check| service_set(ServiceSpec { after: None, health: Some(health(check)), ..spec_of_kind_7() });
     all.extend(checks.map(|(name, value)| (name, checked(value))));
     let after = |value| service_set(ServiceSpec { after: Some(BTreeMap::from([("db".into(), value)])), ..spec_of_kind_7() });
-    all.extend(values!(Milestone: Started, Healthy, Done, HealthyOrFailed, DoneOrFailed).map(|(name, value)| (name, after(value))));
+    all.extend(values!(WaitCondition: Started, Healthy, Done, HealthyOrFailed, DoneOrFailed).map(|(name, value)| (name, after(value))));
     all.extend(values!(Rollout: InProgress, Done, Stopped("exit code 1".into())).map(|(name, value)| (name, rolled(value))));
-    let exits = values!(Exit: Code(1), Signal(9), Unknown);
+    let exits = values!(ProcessExit: Code(1), Signal(9), Unknown);
     all.extend(exits.map(|(name, value)| (name, task_seen(TaskState::Failed, value, None))));
     let states = values!(TaskState: Pending, Starting, Running, Stopping, Exited, Failed, Paused, Held);
-    all.extend(states.map(|(name, value)| (name, task_seen(value, Exit::Code(1), None))));
+    all.extend(states.map(|(name, value)| (name, task_seen(value, ProcessExit::Code(1), None))));
     all.extend(project_changes().map(|(name, change)| (name, in_project(change))));
     all.extend(certificate_changes().map(|(name, change)| (name, Command::Certificate(change))));
     all.extend(volume_changes().map(|(name, change)| (name, Command::Volume(change))));
-    all.extend(values!(Stage: Introduced, Certifying, Showing).map(|(name, value)| (name, ca_advance(value))));
-    let issuers = values!(Issuer: Socket(NodeId(1)), Admin(PublicKey(vec![3; 32])), Node(NodeId(2)));
+    all.extend(values!(RotationStage: Introduced, Certifying, Showing).map(|(name, value)| (name, ca_advance(value))));
+    let issuers = values!(CertificateRequester: Socket(NodeId(1)), Admin(PublicKey(vec![3; 32])), Node(NodeId(2)));
     all.extend(issuers.map(|(name, value)| (name, admin_issue(value, None))));
     all
 }
@@ -206,7 +206,7 @@ pub fn proposals() -> Vec<(u32, Proposal)> {
 }
 
 fn in_project(change: ProjectChange) -> Command {
-    Command::Project { project: Project::parse("blog").expect("the name is valid"), change }
+    Command::Project { project: ProjectName::parse("blog").expect("the name is valid"), change }
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
@@ -233,38 +233,38 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
         Remove,
         SecretSet { name: "db".into(), sealed: vec![1, 2] },
         SecretRemove("db".into()),
-        Apply(Box::new(Version {
+        Apply(Box::new(ProjectVersion {
             files: texts("cluster.js"),
             secrets: Some([("blog-KEY".into(), StackSecret { stack: "blog".into(), value: vec![1, 2].into() })].into()),
             images: Some([("nginx".into(), disco_model::base::digest::Digest::new([1; 32]))].into()),
             rights: Some(Default::default()),
             commit: Some("c".repeat(40)),
-            ..Version::default()
+            ..ProjectVersion::default()
         })),
-        Apply(Box::new(Version {
+        Apply(Box::new(ProjectVersion {
             files: texts("cluster.js"),
             author: Some("ann".into()),
             subject: Some("Mend it".into()),
-            ..Version::default()
+            ..ProjectVersion::default()
         })),
         SecretsSet([("db".into(), vec![1, 3].into())].into()),
         SecretsRollback(vec!["db".into()]),
         ReturnTo(1),
         PortsRetry,
-        Run(Box::new(disco_model::projects::change::Run {
+        Run(Box::new(disco_model::projects::change::RunRequest {
             service: "blog/web".into(),
             spec: spec(),
             secrets: [("run-1".into(), vec![1].into())].into(),
             has_ports: true,
         })),
         ServicesRecreate(vec!["blog/web".into()]),
-        DeployReport(deploy::DeployReport::End { attempt: 7, fault: Some(deploy::Fault::default()) }),
-        DeployWish(deploy::DeployWish::Pin("c".repeat(40))),
-        DeployPass(deploy::Pass { task: TaskNumber(1), key: vec![1; 32], certificate: vec![1] }),
+        DeployReport(deploy::DeployReport::End { attempt: 7, fault: Some(deploy::DeployFailure::default()) }),
+        DeployWish(deploy::DeployRequest::Pin("c".repeat(40))),
+        DeployPass(deploy::DeployCertificate { task: TaskNumber(1), key: vec![1; 32], certificate: vec![1] }),
         ServicesStop(vec!["blog/web".into()]),
         ServicesStart(vec!["blog/web".into()]),
         ServicesRemove(vec!["blog/web".into()]),
-        LimitedReturn { number: Some(1), rights: Rights::default() },
+        LimitedReturn { number: Some(1), rights: Permissions::default() },
         Links { service: "blog/web".into(), links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))].into() },
     ];
     changes.map(|change| {
@@ -401,7 +401,13 @@ fn with_range() -> SettingsChange {
     let trusted_proxies = Some(disco_model::cluster::settings::TrustedProxies(Some(super::specs::ranges())));
     let seeds = Some(disco_model::cluster::seeds::Seeds { at: "hub.example.org:5080".into(), has_function: true });
     let nodes = Some(NodeRangeChange(Some(NodeRange { min: 2, max: 5, down_after_ms: 600_000 })));
-    SettingsChange { nodes, seeds, trusted_proxies, network_range: Some(disco_model::network::table::Address(0x0a58_0000)), ..notifying() }
+    SettingsChange {
+        nodes,
+        seeds,
+        trusted_proxies,
+        network_range: Some(disco_model::network::table::Ipv4Address(0x0a58_0000)),
+        ..notifying()
+    }
 }
 
 fn token(role: Role) -> Command {
@@ -432,8 +438,8 @@ fn node_state(state: NodeState) -> Command {
     Command::NodeState { node: NodeId(2), state, reason: "silent".into() }
 }
 
-fn join(credential: Credential) -> Command {
-    let node = Joiner {
+fn join(credential: JoinCredential) -> Command {
+    let node = JoiningNode {
         id: NodeId(2),
         name: "n2".into(),
         address: "10.0.0.2:5080".into(),
@@ -464,7 +470,7 @@ fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
 }
 
 fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
-    let backup = Backup {
+    let backup = VolumeBackupOptions {
         every_ms: Some(3_600_000),
         before: vec!["sync".into()],
         pause_ms: 5,
@@ -473,7 +479,7 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
     };
     let bucket = Some(Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() });
     let (sizes, disks) = ([("data".into(), 1 << 30)].into(), [("more".into(), 10)].into());
-    let backups = Some(Box::new(Backups {
+    let backups = Some(Box::new(BackupOptions {
         volumes: [("data".into(), backup)].into(),
         bucket,
         rate: Some(1 << 20),
@@ -492,8 +498,8 @@ fn build_options() -> BuildOptions {
     BuildOptions { image: "app:latest".into(), memory: Some(1 << 20), ..BuildOptions::default() }
 }
 
-fn task_seen(state: TaskState, exit: Exit, fetched: Option<u8>) -> Command {
-    let task = TaskSeen {
+fn task_seen(state: TaskState, exit: ProcessExit, fetched: Option<u8>) -> Command {
+    let task = TaskReport {
         number: TaskNumber(1),
         state,
         exit: Some(exit),
@@ -513,10 +519,10 @@ fn task_seen(state: TaskState, exit: Exit, fetched: Option<u8>) -> Command {
 }
 
 fn holding_files() -> Command {
-    let mut command = task_seen(TaskState::Starting, Exit::Code(1), Some(40));
+    let mut command = task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40));
     if let Command::TaskSeen { tasks, .. } = &mut command {
         tasks[0].held_files = Some(vec![HeldFiles { path: "./rows".into(), count: 2, names: vec!["./rows/a".into()] }]);
-        tasks[0].attachment = Some(disco_model::network::table::Attachment::Routed);
+        tasks[0].attachment = Some(disco_model::network::table::NetworkAttachment::Routed);
         tasks[0].note = Some(disco_model::services::task_note::TaskNote::Exited { exit_code: 1 });
     }
     command
@@ -526,16 +532,16 @@ fn rolled(roll: Rollout) -> Command {
     Command::RolloutEnded { service: "web".into(), version: 1, roll }
 }
 
-fn ca_advance(from: Stage) -> Command {
+fn ca_advance(from: RotationStage) -> Command {
     Command::CaAdvance { from, force: true }
 }
 
-fn admin_issue(by: Issuer, scope: Option<Scope>) -> Command {
+fn admin_issue(by: CertificateRequester, scope: Option<AdminScope>) -> Command {
     Command::AdminIssue { name: "anna".into(), key: PublicKey(vec![4; 32]), by, scope }
 }
 
-fn offer() -> disco_model::cluster::share::Offer {
-    use disco_model::cluster::share::{Offer, Share, ShareTrouble};
-    let share = Share { memory: Some(1 << 30), cpus_milli: Some(1500), disk: Some(1 << 34) };
-    Offer { lent: share, room: share, trouble: ShareTrouble { is_uncapped: true, is_full: true } }
+fn offer() -> disco_model::cluster::share::ShareOffer {
+    use disco_model::cluster::share::{ResourceShare, ShareOffer, ShareProblem};
+    let share = ResourceShare { memory: Some(1 << 30), cpus_milli: Some(1500), disk: Some(1 << 34) };
+    ShareOffer { lent: share, room: share, trouble: ShareProblem { is_uncapped: true, is_full: true } }
 }

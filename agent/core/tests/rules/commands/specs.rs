@@ -5,22 +5,25 @@ use disco_model::{
     base::{address_range::AddressRange, digest::Digest},
     network::{
         network_options::{NetworkMode, NetworkOptions},
-        public::{Public, PublicName, PublicRoute},
+        public::{PublicName, PublicRoute, PublicSpec},
         route_options::{ForwardAuth, RouteOptions, TaskProtocol},
     },
     services::{
-        container::{Agreement, ContainerSpec, Content, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, Packed, Part},
-        container_options::{BindOption, FileRights, Hook, Limit, Surroundings},
-        health::{Check, Health, HttpCheck, Milestone},
+        container::{
+            ContainerSpec, Image, ImageVolumes, LocalFiles, Mount, MountContent, MountSource, OverwriteConsent, PackedContent,
+            TextOrSecret, VolumePart,
+        },
+        container_options::{BindOption, ContainerOptions, FilePermissions, LifecycleHook, Ulimit},
+        health::{HealthCheck, HealthSpec, HttpCheck, WaitCondition},
         schedule::{ClockChange, DeclaredZone, Schedule},
-        service::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, ServiceSpec, Update},
+        service::{PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec, ServiceSpec, UpdateSpec},
     },
 };
 use std::collections::BTreeMap;
 
 /// A spec that fills every field.
 pub fn full_spec() -> ServiceSpec {
-    let surroundings = Surroundings {
+    let surroundings = ContainerOptions {
         network: Some(NetworkOptions {
             mode: Some(NetworkMode::Off),
             dns: vec!["192.0.2.53".into()],
@@ -32,7 +35,7 @@ pub fn full_spec() -> ServiceSpec {
         }),
         compose: true,
         sysctls: texts("net.core.somaxconn"),
-        limits: [("core".into(), Limit { soft: Some(1), hard: Some(2) })].into(),
+        limits: [("core".into(), Ulimit { soft: Some(1), hard: Some(2) })].into(),
         tmpfs: texts("/run"),
         tty: true,
         keys: Some(disco_model::projects::key_socket::KeyAccess::Write),
@@ -45,7 +48,7 @@ pub fn full_spec() -> ServiceSpec {
         post_start: None,
         docker_api: None,
         hairpin: None,
-        files: [("/a".into(), FileRights { uid: 1, gid: 2, mode: 0o400, adapt: true })].into(),
+        files: [("/a".into(), FilePermissions { uid: 1, gid: 2, mode: 0o400, adapt: true })].into(),
     };
     let mut container = ContainerSpec {
         surroundings: Some(surroundings.into()),
@@ -57,20 +60,20 @@ pub fn full_spec() -> ServiceSpec {
     let share = disco_model::volumes::nfs::NfsShare { source: "nas:/photos".into(), options: "vers=3".into() };
     container.mounts.push(Mount::new(MountSource::Nfs(share), "/photos".into(), true));
     for mount in &mut container.mounts {
-        mount.filling = Some(if mount.read_only { Filling::Nothing } else { Filling::OfImage });
+        mount.filling = Some(if mount.read_only { MountContent::Nothing } else { MountContent::OfImage });
         if let MountSource::Local(files) = &mut mount.source {
             let digest = Some(Digest::new([6; 32]));
-            let part = Part {
+            let part = VolumePart {
                 root: "./".into(),
                 below: "rows".into(),
                 is_file: true,
                 first_layer: digest,
-                overwrite: Some(Agreement { id: 1, newest_volume: 2 }),
+                overwrite: Some(OverwriteConsent { id: 1, newest_volume: 2 }),
             };
             (files.fingerprint, files.part) = (digest, Some(part.into()));
         }
     }
-    let reserve = Some(Reserve { memory: Some(1 << 10), cpus_milli: Some(100) });
+    let reserve = Some(Reservation { memory: Some(1 << 10), cpus_milli: Some(100) });
     let mut schedule = Box::new(schedule());
     schedule.zone.iter_mut().for_each(|zone| zone.listed = Some(vec![ClockChange { minute: 1, ahead: 60 }]));
     ServiceSpec {
@@ -78,8 +81,8 @@ pub fn full_spec() -> ServiceSpec {
         schedule: Some(schedule),
         reserve,
         logs: Some(Box::new(disco_model::services::log_drain::LogDrain {
-            to: Content::Text("https://logs.test".into()),
-            headers: [("authorization".into(), vec![Content::Secret("db".into())])].into(),
+            to: TextOrSecret::Text("https://logs.test".into()),
+            headers: [("authorization".into(), vec![TextOrSecret::Secret("db".into())])].into(),
             tag: Some("web".into()),
             facility: Some("local0".into()),
             root: Some("PEM".into()),
@@ -105,7 +108,8 @@ pub fn spec_of_kind_9() -> ServiceSpec {
     for around in spec.container.iter_mut().flat_map(|container| &mut container.surroundings) {
         (around.binds, around.device_paths) = (Some([("/data".into(), BindOption::ALL.into())].into()), Some(texts("/dev/zero")));
         around.hairpin = Some(true);
-        (around.post_start, around.docker_api) = (Some(vec![Hook { command: vec!["true".into()], user: Some("root".into()) }]), Some(true));
+        (around.post_start, around.docker_api) =
+            (Some(vec![LifecycleHook { command: vec!["true".into()], user: Some("root".into()) }]), Some(true));
     }
     spec.ports[0].scope = Some(disco_model::services::service::PortScope::Host);
     (spec.update.shares_data, spec.update.written_rollback) = (Some(true), Some(true));
@@ -134,13 +138,13 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         cpus_milli: Some(500),
         labels: texts("zone"),
         avoid: vec!["db".into()],
-        restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: Some(3) },
+        restart: RestartSpec { policy: RestartPolicy::Always, backoff_ms: 500, max: Some(3) },
         grace_ms: 1_000,
-        update: Update { start_first: true, parallel: 1, rollback: true, deadline_ms: 60_000, ..Update::default() },
+        update: UpdateSpec { start_first: true, parallel: 1, rollback: true, deadline_ms: 60_000, ..UpdateSpec::default() },
         container: Some(Box::new(container())),
         env_secrets: Some(texts("PASSWORD")),
-        health: Some(health(Check::Http(HttpCheck { port: 80, path: "/up".into() }))),
-        after: Some(BTreeMap::from([("db".into(), Milestone::Healthy)])),
+        health: Some(health(HealthCheck::Http(HttpCheck { port: 80, path: "/up".into() }))),
+        after: Some(BTreeMap::from([("db".into(), WaitCondition::Healthy)])),
         links: Some(texts("db")),
         external: Some("10.0.0.9:5432".into()),
         docker: None,
@@ -158,24 +162,31 @@ pub fn spec_of_kind_7() -> ServiceSpec {
 }
 
 fn local_files() -> MountSource {
-    let packed = Some(Packed { image: Digest::new([8; 32]), layer: Digest::new([9; 32]) });
+    let packed = Some(PackedContent { image: Digest::new([8; 32]), layer: Digest::new([9; 32]) });
     MountSource::Local(LocalFiles { path: "./rows".into(), packed, volume: Some("rows".into()), fingerprint: None, part: None })
 }
 
-pub fn health(check: Check) -> Health {
-    Health { check: Some(check), every_ms: Some(5_000), timeout_ms: Some(1_000), failures: Some(2), grace_ms: Some(60_000), headers: None }
+pub fn health(check: HealthCheck) -> HealthSpec {
+    HealthSpec {
+        check: Some(check),
+        every_ms: Some(5_000),
+        timeout_ms: Some(1_000),
+        failures: Some(2),
+        grace_ms: Some(60_000),
+        headers: None,
+    }
 }
 
-fn public() -> Public {
+fn public() -> PublicSpec {
     let names = vec![PublicName { host: "example.org".into(), path: "/api".into() }];
-    Public { names, password: Some("db".into()), timeout_ms: Some(5_000), certificate: Some("db".into()), routes: None }
+    PublicSpec { names, password: Some("db".into()), timeout_ms: Some(5_000), certificate: Some("db".into()), routes: None }
 }
 
 pub fn ranges() -> Vec<AddressRange> {
     AddressRange::parse("192.0.2.0/24").into_iter().collect()
 }
 
-fn routed() -> Public {
+fn routed() -> PublicSpec {
     let options = RouteOptions {
         strip: true,
         upload_bytes_max: None,
@@ -189,9 +200,9 @@ fn routed() -> Public {
         auth: Some(ForwardAuth { service: "web".into(), port: 80, path: "/check".into(), headers: vec!["x-user".into()] }),
         down_page: Some("<p>Back soon".into()),
     };
-    let Public { names, password, timeout_ms, .. } = public();
+    let PublicSpec { names, password, timeout_ms, .. } = public();
     let route = PublicRoute { names, port: Some(80), redirect: PublicName::parse("example.net").ok(), password, timeout_ms, options };
-    Public { routes: Some(vec![route]), ..public() }
+    PublicSpec { routes: Some(vec![route]), ..public() }
 }
 
 fn schedule() -> Schedule {
@@ -227,7 +238,7 @@ pub fn container() -> ContainerSpec {
         image_volumes: None,
         volumes_from: None,
         shares: None,
-        files: BTreeMap::from([("/a".into(), Content::Text("a".into())), ("/b".into(), Content::Secret("db".into()))]),
+        files: BTreeMap::from([("/a".into(), TextOrSecret::Text("a".into())), ("/b".into(), TextOrSecret::Secret("db".into()))]),
     }
 }
 
@@ -245,5 +256,5 @@ pub fn spec(replicas: Replicas, policy: RestartPolicy) -> ServiceSpec {
         public: None,
         ..spec_of_kind_7()
     };
-    ServiceSpec { replicas, restart: Restart { policy, ..full.restart }, ..full }
+    ServiceSpec { replicas, restart: RestartSpec { policy, ..full.restart }, ..full }
 }

@@ -2,7 +2,7 @@
 //! nodes, services and so on with names that exist in the state at that moment. So most commands succeed, and some are refused.
 
 use crate::commands::samples::{name, samples, values};
-use disco_core::logic::state::{Outcome, State};
+use disco_core::logic::state::{CommandOutcome, State};
 use disco_model::{
     base::{
         codec,
@@ -10,17 +10,17 @@ use disco_model::{
         ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
     },
     cluster::{
-        authority::{CertificateStatus, Stage},
-        token::Credential,
+        authority::{CertificateStatus, RotationStage},
+        token::JoinCredential,
     },
-    command::{Command, Joiner, KINDS_KNOWN, ProjectChange, Proposal},
+    command::{Command, JoiningNode, KINDS_KNOWN, ProjectChange, Proposal},
     machines::instance::InstanceDesired,
     network::certificate::CertificateChange,
     services::{
         service_record::ServiceRecord,
         task::{TaskNumber, TaskState},
     },
-    volumes::volume::{GivenUpVolume, VolumeChange},
+    volumes::volume::{TrashedVolume, VolumeChange},
 };
 use std::collections::BTreeMap;
 
@@ -80,7 +80,7 @@ pub fn walk(length: usize) -> Walk {
                 let proposal = walker.propose(command);
                 let bytes = codec::encode(&proposal);
                 let (_, outcome) = walker.state.apply(walker.index, walker.term, proposal);
-                if !matches!(outcome, Outcome::Refused { .. }) {
+                if !matches!(outcome, CommandOutcome::Refused { .. }) {
                     *walk.carried_out.entry(*name).or_default() += 1;
                 }
                 Entry::Command(bytes)
@@ -91,8 +91,8 @@ pub fn walk(length: usize) -> Walk {
     walk
 }
 
-fn joiner(id: u64) -> Joiner {
-    Joiner {
+fn joiner(id: u64) -> JoiningNode {
+    JoiningNode {
         id: NodeId(id),
         name: format!("n{}", id % 30),
         address: format!("10.0.0.{id}:5080"),
@@ -201,11 +201,11 @@ impl Walker {
             Command::Join { credential, node } => {
                 **node = joiner(2 + number as u64 % 60);
                 match credential {
-                    Credential::Token(id) => {
+                    JoinCredential::Token(id) => {
                         let known = self.state.tokens.keys().cloned().collect();
                         *id = self.pick(known, "none".into());
                     }
-                    Credential::Launch(operation) => *operation = self.operation(),
+                    JoinCredential::Launch(operation) => *operation = self.operation(),
                 }
             }
             Command::InstanceSet { id, desired } => {
@@ -306,7 +306,7 @@ impl Walker {
             }
             Command::Certificate(change) => self.fit_certificate(change, number),
             Command::Volume(change) => {
-                let given_up: Vec<GivenUpVolume> = self.state.given_up_volumes().cloned().collect();
+                let given_up: Vec<TrashedVolume> = self.state.given_up_volumes().cloned().collect();
                 let (over, kept): (Vec<_>, Vec<_>) = given_up.iter().partition(|volume| volume.is_over);
                 let [over, kept] = [over, kept].map(|volumes| volumes.iter().map(|volume| volume.record.number).collect());
                 let repositories: Vec<u64> = self.state.repositories().map(|(number, _)| number).collect();
@@ -375,7 +375,7 @@ impl Walker {
             }
             Command::CaIntroduce(ca) => *ca = vec![number as u8; 8],
             Command::CaAdvance { from, force } => {
-                let stage = self.state.rotation.as_ref().map_or(Stage::Showing, |r| r.stage);
+                let stage = self.state.rotation.as_ref().map_or(RotationStage::Showing, |r| r.stage);
                 (*from, *force) = (if one_in(5) { *from } else { stage }, one_in(2));
             }
             Command::NodeCertificateStatus { node, certificate_status } => {

@@ -8,7 +8,7 @@ fn a_stopped_instance_is_started_again_unless_a_person_stopped_it() {
     let mut play = play(&[(1, READY, Some(1)), (2, LOST, Some(2))], &[1], &[2]);
     play.state.settings.replace_after_ms = None;
     play.instance(2).state = InstanceState::Stopped;
-    let starts = |play: &Play| play.decide().into_iter().any(|d| matches!(d, Decision::Call(Call::Start { .. })));
+    let starts = |play: &Play| play.decide().into_iter().any(|d| matches!(d, Decision::Call(PlannedCall::Start { .. })));
     assert!(starts(&play));
     play.instance(2).desired = InstanceDesired::Stopped;
     assert!(!starts(&play));
@@ -40,10 +40,10 @@ fn a_launch_that_became_too_old_to_be_repeated_makes_room_for_another() {
         let end = Decision::Propose(Command::InstanceEnd { operation, why: EndReason::NeverJoined });
         play.decide().contains(&end)
     };
-    assert!(play.decide().contains(&Decision::Call(Call::Launch(operation))) && !ends(&play));
+    assert!(play.decide().contains(&Decision::Call(PlannedCall::Launch(operation))) && !ends(&play));
     // Make the clocks jump ahead. According to the time stamps, the launch is now more than half a day old.
     play.clock.catch_up(NOW.wall + 13 * 3_600_000, NOW.mono);
-    assert!(!play.decide().contains(&Decision::Call(Call::Launch(operation))) && ends(&play));
+    assert!(!play.decide().contains(&Decision::Call(PlannedCall::Launch(operation))) && ends(&play));
     play.instance(2).launched_ms = NOW.wall - 1_000;
     assert!(!ends(&play), "a recent launch must stay, because the provider may still answer");
 }
@@ -83,7 +83,7 @@ fn a_machine_that_was_launched_before_a_recovery_is_terminated() {
     play.state.epoch = 1;
     let launched = |cluster, epoch| {
         let operation = Some(OperationId { cluster: ClusterId(cluster), epoch, index: 99 });
-        InstanceSeen {
+        InstanceObservation {
             id: "i-9".into(),
             operation,
             address: String::new(),
@@ -95,7 +95,7 @@ fn a_machine_that_was_launched_before_a_recovery_is_terminated() {
     };
     let ends = |play: &mut Play, seen| {
         play.observed.described(&[seen], &[], NOW.mono);
-        play.decide().iter().any(|d| matches!(d, Decision::Call(Call::Terminate { id, .. }) if id == "i-9"))
+        play.decide().iter().any(|d| matches!(d, Decision::Call(PlannedCall::Terminate { id, .. }) if id == "i-9"))
     };
     assert!(ends(&mut play, launched(1, 0)), "a launch that was lost in the recovery must be terminated");
     assert!(ends(&mut play, launched(1, 1)));
@@ -105,8 +105,8 @@ fn a_machine_that_was_launched_before_a_recovery_is_terminated() {
     // A machine without a record counts towards the number of machines for as long as the provider lists it. So a new leader must ask the
     // provider for that list before it launches any machine.
     (play.state.desired_nodes, play.state.settings.max_nodes) = (4, 4);
-    play.observed = Observed::new(NOW.mono);
-    assert!(play.launches() == 0 && play.decide().contains(&Decision::Call(Call::Describe)), "{:?}", play.decide());
+    play.observed = LeaderObservations::new(NOW.mono);
+    assert!(play.launches() == 0 && play.decide().contains(&Decision::Call(PlannedCall::Describe)), "{:?}", play.decide());
     play.observed.described(&[launched(1, 0)], &[], NOW.mono);
     assert_eq!(play.launches(), 2);
     play.observed.described(&[], &[], NOW.mono);
@@ -128,29 +128,29 @@ fn the_provider_is_asked_about_machines_of_silent_nodes() {
     assert_eq!(silent(&play), [""; 0], "no need to ask about a machine that was stopped on purpose");
 
     // A new leader has not received messages from any node yet. Even so, it must wait for `HANGS_AFTER_MS` before it asks the provider.
-    play.observed = Observed::new(play.now.mono);
+    play.observed = LeaderObservations::new(play.now.mono);
     play.now.mono += HANGS_AFTER_MS;
     assert_eq!(silent(&play), [""; 0]);
 }
 
-fn running(id: &str, operation: OperationId, address: &str) -> InstanceSeen {
+fn running(id: &str, operation: OperationId, address: &str) -> InstanceObservation {
     let (id, address, state) = (id.into(), address.into(), InstanceState::Running);
-    InstanceSeen { id, operation: Some(operation), address, state, public_address: String::new(), memory: None, zone: None }
+    InstanceObservation { id, operation: Some(operation), address, state, public_address: String::new(), memory: None, zone: None }
 }
 
 /// The times of the lists that the leader asks for in an hour, in milliseconds from its beginning. `silent` sends nothing in that hour.
-fn lists_of_an_hour(pace: Pace, silent: Option<u64>) -> Vec<u64> {
+fn lists_of_an_hour(pace: ProviderPolling, silent: Option<u64>) -> Vec<u64> {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
     (play.observed.pace, play.state.settings.replace_after_ms) = (pace, None);
     play.list_machines();
     let seen: Vec<_> = play.state.instances.values().map(|i| running(i.id.as_deref().unwrap_or_default(), i.operation, "")).collect();
-    let known = |i: &InstanceRecord| Known { operation: i.operation, id: i.id.clone(), expected: false, node_address: None };
+    let known = |i: &InstanceRecord| RecordedInstance { operation: i.operation, id: i.id.clone(), expected: false, node_address: None };
     let known: Vec<_> = play.state.instances.values().map(known).collect();
     let mut lists = Vec::new();
     for ms in (0..3_600_000).step_by(500) {
         play.now = Now { mono: NOW.mono + ms, wall: NOW.wall + ms };
         (1..=3).filter(|id| Some(*id) != silent).for_each(|id| play.observed.hear(NodeId(id), play.now.mono));
-        if play.decide().contains(&Decision::Call(Call::Describe)) {
+        if play.decide().contains(&Decision::Call(PlannedCall::Describe)) {
             play.observed.described(&seen, &known, play.now.mono);
             lists.push(ms);
         }
@@ -160,9 +160,9 @@ fn lists_of_an_hour(pace: Pace, silent: Option<u64>) -> Vec<u64> {
 
 #[test]
 fn an_hour_with_a_silent_node_takes_few_requests_and_the_first_list_comes_soon() {
-    for (pace, page, calm, first_ms) in [(Pace::Cloud, 100, 239, 2_000), (Pace::Script, 50, 11, 6_000)] {
+    for (pace, page, calm, first_ms) in [(ProviderPolling::Cloud, 100, 239, 2_000), (ProviderPolling::Script, 50, 11, 6_000)] {
         // The pages of EC2 or Hetzner for the largest cluster. A script asks once more for a silent machine that the list lacks.
-        let requests_a_list = disco_model::base::limits::NODES_MAX.div_ceil(page) + usize::from(pace == Pace::Script);
+        let requests_a_list = disco_model::base::limits::NODES_MAX.div_ceil(page) + usize::from(pace == ProviderPolling::Script);
         assert_eq!(lists_of_an_hour(pace, None).len(), calm, "{pace:?}");
         let lists = lists_of_an_hour(pace, Some(3));
         println!("{pace:?}: {} lists, {} requests", lists.len(), lists.len() * requests_a_list);
@@ -176,10 +176,10 @@ fn of_two_machines_of_one_launch_the_one_that_has_not_joined_is_ended() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[2]);
     let (operation, joined) = (play.instance(2).operation, play.state.nodes[&NodeId(2)].address.clone());
     let listed = |play: &mut Play, node_address: Option<&String>| {
-        let known = Known { operation, id: play.instance(2).id.clone(), expected: true, node_address: node_address.cloned() };
+        let known = RecordedInstance { operation, id: play.instance(2).id.clone(), expected: true, node_address: node_address.cloned() };
         play.observed.described(&[running("i-2", operation, "10.9.9.9:5080"), running("i-twin", operation, &joined)], &[known], NOW.mono);
         let ended = |decision| match decision {
-            Decision::Call(Call::EndTwin { id, .. } | Call::Terminate { id, .. }) => Some(id),
+            Decision::Call(PlannedCall::EndTwin { id, .. } | PlannedCall::Terminate { id, .. }) => Some(id),
             _ => None,
         };
         (play.observed.found(operation).and_then(|found| found.id.clone()), play.decide().into_iter().filter_map(ended).collect::<Vec<_>>())
@@ -196,10 +196,12 @@ fn a_script_repeats_an_unanswered_launch_only_when_its_machine_would_be_listed()
     play.state.nodes.remove(&NodeId(2));
     (play.instance(2).id, play.instance(2).node) = (None, None);
     let operation = play.instance(2).operation;
-    for (pace, ago_ms, repeats) in [(Pace::Cloud, 1_000, true), (Pace::Script, 29_000, false), (Pace::Script, 30_000, true)] {
+    for (pace, ago_ms, repeats) in
+        [(ProviderPolling::Cloud, 1_000, true), (ProviderPolling::Script, 29_000, false), (ProviderPolling::Script, 30_000, true)]
+    {
         play.observed.pace = pace;
         play.observed.launches.unanswered(operation, NOW.mono - ago_ms);
-        assert_eq!(play.decide().contains(&Decision::Call(Call::Launch(operation))), repeats, "{pace:?} {ago_ms}");
+        assert_eq!(play.decide().contains(&Decision::Call(PlannedCall::Launch(operation))), repeats, "{pace:?} {ago_ms}");
     }
 }
 

@@ -5,16 +5,16 @@ use crate::{
     support::cluster::{Cluster, container, copy, spec},
     volumes::placement::with,
 };
-use disco_core::logic::{plan::Call, state::Outcome};
+use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     cluster::{node::NodeState, settings::SettingsChange},
     command::{Command, ProjectChange},
     machines::{
         instance::InstanceState,
-        load::{Counters, LoadChange, NodeRange, NodeRangeChange, ReplicaRange},
+        load::{LoadChange, LoadCounters, NodeRange, NodeRangeChange, ReplicaRange},
     },
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
         service::{Replicas, RestartPolicy, ServiceSpec},
         service_record::Rollout,
@@ -30,13 +30,13 @@ fn web(program: &str, max: u32) -> ServiceSpec {
     ServiceSpec { replicas: Replicas::Range(range), ..spec(program, 1) }
 }
 
-struct Loaded(Cluster, Counters);
+struct Loaded(Cluster, LoadCounters);
 
 impl Loaded {
     fn new(spec: ServiceSpec) -> Loaded {
         let mut cluster = Cluster::new(2);
         cluster.run("web", spec);
-        Loaded(cluster, Counters::default())
+        Loaded(cluster, LoadCounters::default())
     }
 
     /// The wanted tasks after each ten seconds with this load, in percent of a core.
@@ -70,7 +70,7 @@ fn tasks_come_after_two_measurements_and_go_with_a_margin_after_the_wait() {
 #[test]
 fn the_number_outlasts_a_version_a_leader_and_silent_nodes() {
     let mut loaded = Loaded::new(spec("a", 3));
-    assert!(!loaded.0.calls().iter().any(|call| matches!(call, Call::Measure(_))));
+    assert!(!loaded.0.calls().iter().any(|call| matches!(call, PlannedCall::Measure(_))));
     loaded.0.run("web", web("a", 4));
     loaded.0.run("web", web("b", 4));
     assert_eq!(loaded.under(&[0; 5]), [3; 5]);
@@ -98,7 +98,7 @@ fn an_update_succeeds_although_the_load_asks_for_more_than_fits_and_old_runners_
     assert_eq!(loaded.0.state.orders_of(NodeId(1))[0].spec.kind(), 2);
 }
 
-fn allow(cluster: &mut Cluster, min: u32, max: u32) -> Outcome {
+fn allow(cluster: &mut Cluster, min: u32, max: u32) -> CommandOutcome {
     let nodes = Some(NodeRangeChange(Some(NodeRange { min, max, down_after_ms: 60_000 })));
     cluster.apply(Command::Configure(SettingsChange { nodes, ..SettingsChange::default() }))
 }
@@ -113,7 +113,7 @@ fn machines(min: u32) -> Cluster {
         let machine = cluster.state.instances.values_mut().last().expect("it was launched");
         (machine.id, machine.node, machine.state) = (Some(format!("i-{node}")), Some(NodeId(node)), InstanceState::Running);
     }
-    assert_eq!(allow(&mut cluster, min, 5), Outcome::Done);
+    assert_eq!(allow(&mut cluster, min, 5), CommandOutcome::Done);
     cluster
 }
 
@@ -220,7 +220,7 @@ fn a_machine_with_a_volume_or_its_copies_stays_even_above_max() {
 
 fn stop_web(cluster: &mut Cluster) {
     let change = ProjectChange::ServicesStop(vec!["web".into()]);
-    assert_eq!(cluster.apply(Command::Project { project: Project::FIRST, change }), Outcome::Done);
+    assert_eq!(cluster.apply(Command::Project { project: ProjectName::FIRST, change }), CommandOutcome::Done);
 }
 
 #[test]

@@ -60,7 +60,7 @@ fn a_node_started_by_hand_counts_from_ready_until_it_is_lost_for_long() {
     play.state.desired_nodes = 4;
     assert_eq!(play.launches(), 1);
     join_by_hand(&mut play, 4, NodeState::Joining, Role::Worker);
-    play.observed = Observed::new(NOW.mono);
+    play.observed = LeaderObservations::new(NOW.mono);
     play.observed.described(&[], &[], NOW.mono);
     assert_eq!(play.launches(), 1, "a node that has not reported must not count");
     let mut state = |state, since_ms| {
@@ -89,7 +89,7 @@ fn worker_only_nodes_do_not_replace_machines_for_managers() {
 fn a_joining_node_that_never_reports_is_removed_after_ten_minutes() {
     let mut play = three();
     join_by_hand(&mut play, 4, NodeState::Joining, Role::Manager);
-    play.observed = Observed::new(NOW.mono);
+    play.observed = LeaderObservations::new(NOW.mono);
     play.observed.described(&[], &[], NOW.mono);
     let removed = |play: &Play| play.decide().contains(&Decision::Propose(Command::NodeRemove(NodeId(4))));
     assert!(!removed(&play));
@@ -163,7 +163,11 @@ fn a_machine_that_the_provider_does_not_list_is_lost_but_not_terminated() {
     play.observed.hear(NodeId(3), NOW.mono - 20_000);
     let operation = play.instance(3).operation;
     for ago in [15_000, 10_000, 5_000] {
-        play.observed.described(&[], &[Known { operation, id: Some("i-3".into()), expected: false, node_address: None }], NOW.mono - ago);
+        play.observed.described(
+            &[],
+            &[RecordedInstance { operation, id: Some("i-3".into()), expected: false, node_address: None }],
+            NOW.mono - ago,
+        );
     }
     let decisions = play.decide();
     let lost = |d: &Decision| matches!(d, Decision::Propose(Command::NodeState { node: NodeId(3), state: NodeState::Lost, .. }));
@@ -194,7 +198,7 @@ fn a_node_gets_no_voters_seat_because_of_the_size_that_it_reports() {
     let fifth = NodeRecord { memory: 1 << 30, joined_ms: 3, instance: None, ..node(5, READY, None) };
     play.state.nodes.insert(NodeId(5), fifth);
     play.observed.hear(NodeId(5), NOW.mono);
-    play.observed.tested(NodeId(5), Attempt { address: node(5, READY, None).address, obstacle: None, is_new: false }, NOW.mono);
+    play.observed.tested(NodeId(5), ConnectAttempt { address: node(5, READY, None).address, obstacle: None, is_new: false }, NOW.mono);
     play.state.nodes.get_mut(&NodeId(3)).expect("node 3 exists").state = LOST;
     play.state.settings.replace_after_ms = None;
     let takes = |play: &Play, now: u64| {

@@ -1,7 +1,7 @@
 //! Tests that the leader's plan never terminates a machine that has volumes. If there are too many machines, it picks ones without volumes.
 
 use crate::support::plan::*;
-use disco_core::logic::state::{Outcome, Volumes};
+use disco_core::logic::state::{CommandOutcome, Volumes};
 use disco_model::{command::Proposal, volumes::volume::VolumeRecord};
 
 /// A cluster with one manager for each item of `states`, each on its own machine. `data` lists the nodes that have a volume. A volume is
@@ -71,6 +71,6 @@ fn a_cluster_cannot_have_fewer_nodes_than_machines_with_volumes() {
     };
     let why = "2 machines have volumes, and end only after `disco volume rm` has given up their data: \
                n2 has the volume v2 (not used); n3 has the volume v3 (not used)";
-    assert_eq!(scale(1), Outcome::Refused { code: "has_volumes", why: why.into(), reason: None });
-    assert_eq!(scale(2), Outcome::Done);
+    assert_eq!(scale(1), CommandOutcome::Refused { code: "has_volumes", why: why.into(), reason: None });
+    assert_eq!(scale(2), CommandOutcome::Done);
 }

@@ -3,14 +3,14 @@
 use crate::support::cluster::{Cluster, container, spec};
 use disco_core::logic::{
     plan,
-    state::{ClusterBackup, Outcome, State},
+    state::{ClusterBackup, CommandOutcome, State},
 };
 use disco_model::{
     base::ids::NodeId,
     cluster::settings::SettingsChange,
     command::Command,
-    network::table::{Address, Attachment},
-    projects::{project::Project, script::Declaration, secret::SecretValue},
+    network::table::{Ipv4Address, NetworkAttachment},
+    projects::{project::ProjectName, script::Declaration, secret::SecretValue},
     services::{service::ServiceSpec, task::TaskState},
 };
 use std::collections::BTreeSet;
@@ -19,12 +19,12 @@ fn address(cluster: &Cluster, service: &str) -> String {
     cluster.newest(service).address.expect("it has an address").to_string()
 }
 
-fn blocks(cluster: &Cluster, service: &str) -> Vec<Address> {
+fn blocks(cluster: &Cluster, service: &str) -> Vec<Ipv4Address> {
     cluster.state.addresses.iter().flat_map(|book| book.blocks_of(service)).collect()
 }
 
 fn range(text: &str) -> SettingsChange {
-    SettingsChange { network_range: Some(Address::parse_range(text).expect("it is a range")), ..SettingsChange::default() }
+    SettingsChange { network_range: Some(Ipv4Address::parse_range(text).expect("it is a range")), ..SettingsChange::default() }
 }
 
 fn move_node(cluster: &mut Cluster, address: &str) {
@@ -46,7 +46,7 @@ fn add_services(cluster: &mut Cluster, count: usize) {
     cluster.apply(Command::Leading(NodeId(1)));
 }
 
-fn place(cluster: &mut Cluster, service: &str, node: u64) -> Outcome {
+fn place(cluster: &mut Cluster, service: &str, node: u64) -> CommandOutcome {
     cluster.apply(Command::TaskPlace { service: service.into(), version: 1, node: NodeId(node) })
 }
 
@@ -75,7 +75,7 @@ fn the_address_of_a_task_on_a_lost_or_removed_node_goes_to_no_other_task() {
     let lost = cluster.newest("web");
     cluster.lose(lost.node);
     assert_ne!(cluster.newest("web").address, lost.address);
-    assert_eq!(cluster.apply(Command::NodeRemove(lost.node)), Outcome::Done);
+    assert_eq!(cluster.apply(Command::NodeRemove(lost.node)), CommandOutcome::Done);
     cluster.settle();
     cluster.run("web", container("a", 13));
     let all: BTreeSet<_> = cluster.state.tasks_of("web").map(|task| task.address).collect();
@@ -106,7 +106,7 @@ fn the_end_of_an_upgrade_gives_addresses_and_restarts_nothing() {
     assert_eq!((cluster.plan(), address(&cluster, "web").as_str()), (vec![], "10.77.4.2"));
     let is_proxied = |cluster: &Cluster| cluster.state.links_of(task.node).network.expect("it has a seat").members["web"].is_proxied;
     assert!(is_proxied(&cluster));
-    cluster.report_change(task.number, |seen| (seen.pid, seen.attachment) = (2, Some(Attachment::Routed)));
+    cluster.report_change(task.number, |seen| (seen.pid, seen.attachment) = (2, Some(NetworkAttachment::Routed)));
     cluster.report_change(task.number, |seen| (seen.pid, seen.attachment) = (0, None));
     assert!(!is_proxied(&cluster), "the attachment lasts between two starts");
     cluster.report_change(task.number, |seen| (seen.pid, seen.attachment) = (3, None));
@@ -123,10 +123,10 @@ fn the_range_avoids_nodes_and_external_services_until_a_task_uses_it() {
     move_node(&mut cluster, "10.213.3.4:5080");
     assert_eq!(cluster.plan(), []);
     assert!(cluster.problems()[0].starts_with("node n1 is at 10.213.3.4:5080, inside the cluster's own range 10.213.0.0/16"));
-    assert!(matches!(cluster.apply(Command::Configure(range("10.213.0.0/16"))), Outcome::Refused { code: "invalid", .. }));
+    assert!(matches!(cluster.apply(Command::Configure(range("10.213.0.0/16"))), CommandOutcome::Refused { code: "invalid", .. }));
 
     let declaration = Declaration { settings: range("172.29.0.0/16"), ..Declaration::default() };
-    let changes = plan::changes(&cluster.state, &Project::FIRST, &declaration, &Default::default(), false);
+    let changes = plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false);
     assert!(format!("{changes:?}").contains("172.29.0.0/16 (the containers of all projects restart at once)"), "{changes:?}");
     let before = cluster.newest("web").number;
     cluster.apply(Command::Configure(declaration.settings));
@@ -136,7 +136,7 @@ fn the_range_avoids_nodes_and_external_services_until_a_task_uses_it() {
     cluster.settle();
     assert_eq!((address(&cluster, "web").as_str(), cluster.problems()), ("172.29.4.18", vec![]));
     for wrong in ["10.1.0.0/24", "10.1.2.0/16", "8.8.0.0/16", "127.0.0.0/16", "169.254.0.0/16", ""] {
-        assert!(Address::parse_range(wrong).is_err(), "{wrong}");
+        assert!(Ipv4Address::parse_range(wrong).is_err(), "{wrong}");
     }
 }
 
@@ -156,14 +156,14 @@ fn two_thousand_services_in_one_network_fit_on_250_nodes() {
     cluster.set("web", ServiceSpec { networks: Some([("all".into(), vec!["web".into()])].into()), ..container("a", 1) });
     add_services(&mut cluster, 2000);
     for n in 0..2000 {
-        assert_eq!(place(&mut cluster, &format!("s{n:04}"), 1 + n % 250), Outcome::Done);
+        assert_eq!(place(&mut cluster, &format!("s{n:04}"), 1 + n % 250), CommandOutcome::Done);
     }
     let table = cluster.state.links_of(NodeId(1));
     let bytes = disco_model::base::codec::encoded_len(&table);
     assert!(bytes < 2000 * 100, "the table has {bytes} bytes");
     let network = table.network.expect("it has seats");
     let of_members = network.members.values().flat_map(|member| member.seats.iter().map(|seat| seat.address).chain(member.address()));
-    let all: BTreeSet<Address> = of_members.chain(network.peers.values().map(|peer| peer.address)).chain([network.own]).collect();
+    let all: BTreeSet<Ipv4Address> = of_members.chain(network.peers.values().map(|peer| peer.address)).chain([network.own]).collect();
     assert_eq!(all.len(), 2000 + 2001 + 250);
     assert!(all.iter().all(|address| address.range() == network.own.range()));
     assert!(State::decode(&cluster.state.encode()) == Ok(cluster.state));

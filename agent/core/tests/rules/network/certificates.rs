@@ -7,11 +7,11 @@ use disco_model::{
     command::Command,
     io::Input,
     network::{
-        certificate::{CertificateAuthority, CertificateCall, CertificateState, CertificateView, Certified},
-        public::{Public, PublicName},
+        certificate::{CertificateAuthority, CertificateCall, CertificateResult, CertificateState, CertificateView},
+        public::{PublicName, PublicSpec},
     },
-    projects::{project::Project, secret::SecretValue},
-    query::{Op, Principal, Query},
+    projects::{project::ProjectName, secret::SecretValue},
+    query::{Principal, Query, WriteOp},
     services::service::ServiceSpec,
 };
 
@@ -20,7 +20,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 fn public(names: &[&str]) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
-    ServiceSpec { public: Some(Box::new(Public { names, ..Public::default() })), ..spec("a", 1) }
+    ServiceSpec { public: Some(Box::new(PublicSpec { names, ..PublicSpec::default() })), ..spec("a", 1) }
 }
 
 fn key(name: &str) -> SecretValue {
@@ -45,7 +45,7 @@ impl World {
         })
     }
 
-    fn certified(&mut self, outcome: Certified) {
+    fn certified(&mut self, outcome: CertificateResult) {
         let (id, call) = self.certificate_call.take().expect("the leader has asked the authority");
         let name = match call {
             CertificateCall::MakeAccount => String::new(),
@@ -65,14 +65,14 @@ impl World {
     /// Answers all steps of an order, until the cluster has a certificate that is valid for `life_ms`.
     fn issue(&mut self, url: &str, life_ms: u64) {
         let authority = CertificateAuthority::lets_encrypt().url;
-        self.certified(Certified::Ordered { authority, url: url.into(), key: key(url) });
-        self.certified(Certified::Ready);
+        self.certified(CertificateResult::Ordered { authority, url: url.into(), key: key(url) });
+        self.certified(CertificateResult::Ready);
         let Some((_, CertificateCall::Continue { key: Some(sent), .. })) = &self.certificate_call else {
             panic!("expected a call that finalizes the order: {:?}", self.certificate_call)
         };
         assert_eq!(*sent, key(url), "the certificate gets the key that belongs to its order");
         let from_ms = self.now.wall;
-        self.certified(Certified::Issued { chain: url.into(), from_ms, until_ms: from_ms + life_ms });
+        self.certified(CertificateResult::Issued { chain: url.into(), from_ms, until_ms: from_ms + life_ms });
     }
 }
 
@@ -83,7 +83,7 @@ fn world(names: &[&str]) -> World {
     world.set("web", public(names));
     world.advance(1_000);
     assert_eq!(world.step(), Some(("", None)), "the account comes first");
-    world.certified(Certified::AccountMade { key: key("account"), thumbprint: "t".into() });
+    world.certified(CertificateResult::AccountMade { key: key("account"), thumbprint: "t".into() });
     world
 }
 
@@ -115,9 +115,9 @@ fn a_certificate_is_renewed_early_if_its_authority_advises_that() {
         assert_eq!(world.step(), None, "the authority must not be asked too often");
         world.skip(60_000);
         assert_eq!(world.step(), Some((NAME, Some("advice"))));
-        world.certified(Certified::Advised { renew_from_ms: None });
+        world.certified(CertificateResult::Advised { renew_from_ms: None });
         assert_eq!(world.step(), Some((OTHER, Some("advice"))));
-        world.certified(Certified::Advised { renew_from_ms: renew_in_ms.map(|ms| world.now.wall - 5_000 + ms) });
+        world.certified(CertificateResult::Advised { renew_from_ms: renew_in_ms.map(|ms| world.now.wall - 5_000 + ms) });
     }
     assert_eq!(world.step(), Some((OTHER, None)));
     world.issue("third", 90 * 24 * HOUR_MS);
@@ -128,7 +128,7 @@ fn a_certificate_is_renewed_early_if_its_authority_advises_that() {
 fn a_new_leader_goes_on_with_the_order_of_the_last_one() {
     let mut world = world(&[NAME]);
     let authority = CertificateAuthority::lets_encrypt().url;
-    world.certified(Certified::Ordered { authority, url: "first".into(), key: key("first") });
+    world.certified(CertificateResult::Ordered { authority, url: "first".into(), key: key("first") });
     for finalized in [false, true] {
         world = world.restart();
         world.has_secrets = true;
@@ -137,7 +137,7 @@ fn a_new_leader_goes_on_with_the_order_of_the_last_one() {
         let Some((_, CertificateCall::Continue { key: sent, .. })) = &world.certificate_call else { unreachable!("it was checked above") };
         assert_eq!(*sent, finalized.then(|| key("first")));
         if !finalized {
-            world.certified(Certified::Ready);
+            world.certified(CertificateResult::Ready);
         }
     }
 }
@@ -146,7 +146,7 @@ fn a_new_leader_goes_on_with_the_order_of_the_last_one() {
 fn a_name_that_does_not_lead_here_is_reported_and_costs_no_order() {
     let mut world = world(&[NAME]);
     for _ in 0..6 {
-        world.certified(Certified::NotNow { why: "set an A record".into(), wait_ms: None });
+        world.certified(CertificateResult::NotNow { why: "set an A record".into(), wait_ms: None });
         world.advance(60_000);
     }
     let status = world.status(Query::Status);
@@ -163,13 +163,13 @@ fn a_name_that_does_not_lead_here_is_reported_and_costs_no_order() {
 fn each_failed_order_makes_the_next_one_wait_longer() {
     let mut world = world(&[NAME]);
     for wait_ms in ORDER_WAITS_MS {
-        world.certified(Certified::Refused { why: "no".into(), wait_ms: None });
+        world.certified(CertificateResult::Refused { why: "no".into(), wait_ms: None });
         world.skip(wait_ms - 5_000);
         assert_eq!(world.step(), None, "no order may begin before {wait_ms} ms have passed");
         world.advance(5_000);
         assert_eq!(world.step(), Some((NAME, None)), "an order must begin after {wait_ms} ms");
     }
-    world.certified(Certified::Refused { why: "no".into(), wait_ms: Some(24 * HOUR_MS) });
+    world.certified(CertificateResult::Refused { why: "no".into(), wait_ms: Some(24 * HOUR_MS) });
     world.skip(23 * HOUR_MS);
     assert_eq!(world.step(), None, "the leader must wait for a day if the authority asks for that");
 }
@@ -179,9 +179,9 @@ fn an_authority_never_issues_more_than_two_certificates_a_week_for_a_name() {
     let mut world = world(&[NAME]);
     for url in ["first", "second"] {
         let authority = CertificateAuthority::lets_encrypt().url;
-        world.certified(Certified::Ordered { authority, url: url.into(), key: key(url) });
-        world.certified(Certified::Ready);
-        world.certified(Certified::Refused { why: "the order is lost".into(), wait_ms: None });
+        world.certified(CertificateResult::Ordered { authority, url: url.into(), key: key(url) });
+        world.certified(CertificateResult::Ready);
+        world.certified(CertificateResult::Refused { why: "the order is lost".into(), wait_ms: None });
         world.skip(10 * 60_000);
     }
     assert_eq!(world.step(), None);
@@ -189,7 +189,7 @@ fn an_authority_never_issues_more_than_two_certificates_a_week_for_a_name() {
     assert_eq!(world.step(), None, "no new order: the authority may have issued two certificates, although none has arrived");
 
     let certificates = Some(CertificateAuthority::new("staging", None));
-    world.ask(Principal::Admin, Op::Command(Command::Configure(SettingsChange { certificates, ..SettingsChange::default() })));
+    world.ask(Principal::Admin, WriteOp::Command(Command::Configure(SettingsChange { certificates, ..SettingsChange::default() })));
     world.advance(1_000);
     assert_eq!(world.step(), Some((NAME, None)), "another authority has its own limit");
 }
@@ -217,7 +217,7 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
     assert_eq!((problem(&mut world).as_str(), world.step()), ("the secret `site` is not set: `disco secret set site`", None));
 
     let set = |world: &mut World, value: &str| {
-        world.ask(Principal::Admin, Op::SecretSet { project: Project::FIRST, name: "site".into(), value: key(value) });
+        world.ask(Principal::Admin, WriteOp::SecretSet { project: ProjectName::FIRST, name: "site".into(), value: key(value) });
         world.advance(1_000);
         let Some((_, CertificateCall::Read { source, value: read, .. })) = &world.certificate_call else {
             panic!("the secret must be read: {:?}", world.certificate_call)
@@ -227,13 +227,13 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
     };
     let source = set(&mut world, "first");
     let (from_ms, until_ms) = (world.now.wall, world.now.wall + 90 * 24 * HOUR_MS);
-    let brought = |source| Certified::Brought { source, chain: "chain".into(), key: key("its key"), from_ms, until_ms };
+    let brought = |source| CertificateResult::Brought { source, chain: "chain".into(), key: key("its key"), from_ms, until_ms };
     world.certified(brought(source));
     let view = world.certificates().remove(0);
     assert_eq!((view.state, view.until_ms, view.problem, world.step()), (CertificateState::Valid, Some(until_ms), None, None));
 
     let source = set(&mut world, "second");
-    world.certified(Certified::Unusable { source, why: "it has no private key".into() });
+    world.certified(CertificateResult::Unusable { source, why: "it has no private key".into() });
     assert_eq!(problem(&mut world), "the secret `site` cannot be used: it has no private key");
     let view = world.certificates().remove(0);
     assert_eq!((view.state, world.step()), (CertificateState::Valid, None), "keep the old certificate, and do not read the secret again");
@@ -254,10 +254,14 @@ fn orders_against_the_check_begin_soon_stay_rare_and_do_not_delay_a_corrected_re
             Some((_, CertificateCall::Order { insists: true, .. })) => {
                 assert_eq!(world.certificates()[0].problem.is_none(), minutes.is_empty(), "the first try comes before any alarm");
                 minutes.push((world.now.mono - begun) / 60_000);
-                world.certified(Certified::Ordered { authority: CertificateAuthority::lets_encrypt().url, url: "a".into(), key: key("a") });
-                world.certified(Certified::Refused { why: "no".into(), wait_ms: None });
+                world.certified(CertificateResult::Ordered {
+                    authority: CertificateAuthority::lets_encrypt().url,
+                    url: "a".into(),
+                    key: key("a"),
+                });
+                world.certified(CertificateResult::Refused { why: "no".into(), wait_ms: None });
             }
-            Some(_) => world.certified(Certified::NotNow { why: "a router answers".into(), wait_ms: None }),
+            Some(_) => world.certified(CertificateResult::NotNow { why: "a router answers".into(), wait_ms: None }),
             None => world.skip(5_000),
         }
     }

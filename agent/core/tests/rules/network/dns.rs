@@ -7,9 +7,9 @@ use disco_model::{
     io::Input,
     network::{
         dns::{DnsCall, DnsProvider},
-        public::{Public, PublicName},
+        public::{PublicName, PublicSpec},
     },
-    query::{Op, Principal, Query},
+    query::{Principal, Query, WriteOp},
     services::service::ServiceSpec,
 };
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,13 +18,13 @@ const HERE: &[IpAddr] = &[IpAddr::V4(Ipv4Addr::LOCALHOST)];
 
 fn public(names: &[&str]) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
-    ServiceSpec { public: Some(Box::new(Public { names, ..Public::default() })), ..spec("a", 1) }
+    ServiceSpec { public: Some(Box::new(PublicSpec { names, ..PublicSpec::default() })), ..spec("a", 1) }
 }
 
 impl World {
     fn choose_dns(&mut self, provider: DnsProvider) {
         let change = SettingsChange { dns: Some(provider), ..SettingsChange::default() };
-        self.ask(Principal::Admin, Op::Command(Command::Configure(change)));
+        self.ask(Principal::Admin, WriteOp::Command(Command::Configure(change)));
         self.advance(1_000);
     }
 

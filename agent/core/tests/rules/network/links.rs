@@ -5,10 +5,10 @@ use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeState,
     command::Command,
-    network::link::{Caller, LinkTable, PublishedPort},
+    network::link::{AllowedCaller, LinkTable, PublishedPort},
     services::{
         service::{PortSpec, Replicas, ServiceSpec},
-        task::{TaskNumber, TaskSeen, TaskState},
+        task::{TaskNumber, TaskReport, TaskState},
     },
 };
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ fn linked() -> Cluster {
 /// Reports the state of `db`'s task and the ports that it listens on.
 fn db_reports(cluster: &mut Cluster, state: TaskState, ports: &[u16]) {
     let number = TaskNumber(1);
-    let seen = TaskSeen { state, pid: 1, listening: Some(ports.to_vec()), ..TaskSeen::pending(number) };
+    let seen = TaskReport { state, pid: 1, listening: Some(ports.to_vec()), ..TaskReport::pending(number) };
     cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
 }
 
@@ -60,7 +60,7 @@ fn a_task_has_links_until_it_has_ended() {
     let mut cluster = linked();
     let (number, node) = cluster.state.tasks_of("web").map(|task| (task.number, task.node)).next().expect("it runs on each node");
     for (state, expected) in [(TaskState::Starting, 1), (TaskState::Running, 1), (TaskState::Exited, 0), (TaskState::Failed, 0)] {
-        cluster.apply(Command::TaskSeen { node, tasks: vec![TaskSeen { state, ..TaskSeen::pending(number) }] });
+        cluster.apply(Command::TaskSeen { node, tasks: vec![TaskReport { state, ..TaskReport::pending(number) }] });
         assert_eq!(cluster.state.links_of(node).links.len(), expected, "{state:?}");
     }
 }
@@ -69,7 +69,7 @@ fn a_task_has_links_until_it_has_ended() {
 fn only_the_node_of_a_called_task_knows_its_callers() {
     let cluster = linked();
     let table = |node| cluster.state.links_of(NodeId(node));
-    let callers = vec![Caller { service: "web".into(), target: "db".into(), nodes: vec![NodeId(1), NodeId(2), NodeId(3)] }];
+    let callers = vec![AllowedCaller { service: "web".into(), target: "db".into(), nodes: vec![NodeId(1), NodeId(2), NodeId(3)] }];
     assert_eq!((table(1).callers, table(2).callers), (callers, vec![]));
     let links: Vec<_> = table(2).links.into_iter().map(|link| (link.service, link.name, link.index, link.target)).collect();
     assert_eq!(links, vec![("web".into(), "database".into(), 0, "db".into())]);
@@ -89,5 +89,5 @@ fn the_nodes_without_a_task_of_a_service_open_its_public_ports() {
         (here.published, other.published),
         (vec![], vec![PublishedPort { public: 8080, target: "page".into(), port: 80, udp: false, at: None }])
     );
-    assert_eq!(here.callers, vec![Caller { service: String::new(), target: "page".into(), nodes: vec![] }]);
+    assert_eq!(here.callers, vec![AllowedCaller { service: String::new(), target: "page".into(), nodes: vec![] }]);
 }

@@ -6,9 +6,9 @@ use disco_model::{
     command::Command,
     network::{
         link::{PortInUse, PublishedPort},
-        public::{Public, PublicName},
+        public::{PublicName, PublicSpec},
     },
-    projects::{change::ProjectChange, project::Project},
+    projects::{change::ProjectChange, project::ProjectName},
     services::{
         service::{PortScope, PortSpec, ServiceSpec},
         task::TaskState,
@@ -25,7 +25,7 @@ fn with(ports: &[PortSpec]) -> ServiceSpec {
 }
 
 fn site(password: Option<&str>) -> ServiceSpec {
-    let public = Public { names: vec![PublicName::of_nodes()], password: password.map(Into::into), ..Public::default() };
+    let public = PublicSpec { names: vec![PublicName::of_nodes()], password: password.map(Into::into), ..PublicSpec::default() };
     ServiceSpec { public: Some(public.into()), ..with(&[PortSpec { public: None, ..port(0) }]) }
 }
 
@@ -42,7 +42,7 @@ fn a_public_port_has_one_owner() {
     cluster.run("mail", with(&[port(25), PortSpec { at: Some("10.0.0.1".into()), ..port(53) }]));
     cluster.run("site", site(None));
     let at = |address: &str, public| PortSpec { at: Some(address.into()), ..port(public) };
-    let blog = Project::parse("blog").expect("a name");
+    let blog = ProjectName::parse("blog").expect("a name");
     for (wanted, refusal) in [
         (port(25), "both have the public port 25"),
         (at("10.0.0.1", 25), "both have the public port 25"),
@@ -59,7 +59,7 @@ fn a_public_port_has_one_owner() {
     }
     let check = |services: &[(&str, PortSpec)]| {
         let services = services.iter().map(|(name, port)| ((*name).into(), with(std::slice::from_ref(port))));
-        cluster.state.check_ports(&Project::FIRST, &services.collect())
+        cluster.state.check_ports(&ProjectName::FIRST, &services.collect())
     };
     assert_eq!(check(&[("other", port(25)), ("proxy", port(443))]), Ok(()), "this apply removes their owners");
     let on_host = PortSpec { scope: Some(PortScope::Host), ..port(53) };
@@ -85,7 +85,7 @@ fn a_node_leaves_a_port_to_its_machines_program_until_a_person_asks() {
     let is_blocked = |cluster: &Cluster| cluster.state.orders_of(task.node).iter().any(|order| order.port_in_use.is_some());
     assert!(is_blocked(&cluster));
 
-    cluster.apply(Command::within(Project::FIRST, ProjectChange::PortsRetry));
+    cluster.apply(Command::within(ProjectName::FIRST, ProjectChange::PortsRetry));
     assert_eq!((opens(&cluster), is_blocked(&cluster), cluster.service("git").version), ([1, 1], false, 2));
 }
 

@@ -5,25 +5,25 @@ use disco_model::{
     base::ids::NodeId,
     command::Command,
     network::{
-        ingress::Route,
-        public::{Public, PublicName, PublicRoute},
+        ingress::IngressRoute,
+        public::{PublicName, PublicRoute, PublicSpec},
         route_options::{ForwardAuth, RouteOptions},
     },
     projects::{
-        permissions::Rights,
-        project::Project,
+        permissions::Permissions,
+        project::ProjectName,
         secret::{SecretName, SecretValue},
     },
     services::{
         service::{PortSpec, ServiceSpec},
-        task::{TaskNumber, TaskSeen, TaskState},
+        task::{TaskNumber, TaskReport, TaskState},
     },
 };
 use std::collections::BTreeMap;
 
 fn public(names: &[&str], password: Option<&str>) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
-    let public = Public { names, password: password.map(str::to_owned), ..Public::default() };
+    let public = PublicSpec { names, password: password.map(str::to_owned), ..PublicSpec::default() };
     ServiceSpec {
         public: Some(Box::new(public)),
         ports: vec![PortSpec { port: 8080, public: None, udp: false, at: None, scope: None }],
@@ -31,7 +31,7 @@ fn public(names: &[&str], password: Option<&str>) -> ServiceSpec {
     }
 }
 
-fn routes(cluster: &Cluster, node: u64) -> Vec<Route> {
+fn routes(cluster: &Cluster, node: u64) -> Vec<IngressRoute> {
     let open = |name: &SecretName| (name.name == "known").then(|| SecretValue::new(b"me:word".to_vec()));
     cluster.state.ingress_of(NodeId(node), open).routes
 }
@@ -42,7 +42,7 @@ fn two_services_cannot_have_the_same_public_name() {
     cluster.set("web", public(&["example.org", "www.example.org"], None));
     let check = |names: &[&str]| {
         let all = BTreeMap::from([("blog/page".to_owned(), public(names, None))]);
-        cluster.state.check_public(&Project::parse("blog").expect("a name"), &all)
+        cluster.state.check_public(&ProjectName::parse("blog").expect("a name"), &all)
     };
     assert_eq!(check(&["example.org/blog"]), Ok(()));
     let why = check(&["blog.example.org", "www.example.org"]).expect_err("web has it");
@@ -62,7 +62,7 @@ fn two_services_cannot_bring_different_certificates_for_a_host() {
             spec
         };
         let all = BTreeMap::from([("api".to_owned(), own("a.org/api", secrets[0])), ("web".to_owned(), own("a.org", secrets[1]))]);
-        cluster.state.check_public(&Project::FIRST, &all)
+        cluster.state.check_public(&ProjectName::FIRST, &all)
     };
     assert_eq!([check([Some("site"), Some("site")]), check([Some("site"), None])], [Ok(()), Ok(())]);
     assert_eq!(check([Some("one"), Some("two")]), Err("the services `api` and `web` bring different certificates for a.org".into()));
@@ -70,7 +70,7 @@ fn two_services_cannot_bring_different_certificates_for_a_host() {
     other.public.iter_mut().for_each(|public| public.certificate = Some("mine".to_owned()));
     let mut cluster = Cluster::new(1);
     cluster.set("web", public(&["a.org"], None));
-    let blog = Project::parse("blog").expect("a name");
+    let blog = ProjectName::parse("blog").expect("a name");
     let refused = cluster.state.check_public(&blog, &BTreeMap::from([("blog/page".to_owned(), other)]));
     assert!(refused.is_err_and(|why| why.contains("of another project")), "another project must not replace the certificate");
 }
@@ -103,7 +103,8 @@ fn during_an_update_visitors_have_a_task_or_wait_and_the_old_one_runs_on_for_a_m
     cluster.set("web", public(&["example.org"], None));
     cluster.plan();
     let report = |cluster: &mut Cluster, number, ports: &[u16]| {
-        let seen = TaskSeen { state: TaskState::Running, pid: 1, listening: Some(ports.to_vec()), ..TaskSeen::pending(TaskNumber(number)) };
+        let seen =
+            TaskReport { state: TaskState::Running, pid: 1, listening: Some(ports.to_vec()), ..TaskReport::pending(TaskNumber(number)) };
         cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
     };
     let visited = |cluster: &Cluster| routes(cluster, 1)[0].tasks.iter().map(|task| task.0).collect::<Vec<_>>();
@@ -132,7 +133,7 @@ fn a_name_with_an_asterisk_belongs_to_one_project() {
         let mut cluster = Cluster::new(1);
         cluster.set("web", public(&[first, "www.a.org"], None));
         let all = BTreeMap::from([("blog/page".to_owned(), public(&[other], None))]);
-        assert_eq!(cluster.state.check_public(&Project::parse("blog").expect("a name"), &all).is_ok(), is_allowed, "{first}, {other}");
+        assert_eq!(cluster.state.check_public(&ProjectName::parse("blog").expect("a name"), &all).is_ok(), is_allowed, "{first}, {other}");
     }
 }
 
@@ -151,7 +152,7 @@ fn behind(service: &str, port: u16) -> PublicRoute {
 
 fn routed(routes: Vec<PublicRoute>) -> ServiceSpec {
     let ports = [8080, 9000, 9001].map(|port| PortSpec { port, public: None, udp: false, at: None, scope: None }).into();
-    ServiceSpec { public: (!routes.is_empty()).then(|| Public::of_routes(routes).into()), ports, ..spec("a", 1) }
+    ServiceSpec { public: (!routes.is_empty()).then(|| PublicSpec::of_routes(routes).into()), ports, ..spec("a", 1) }
 }
 
 #[test]
@@ -160,7 +161,7 @@ fn new_routes_restart_no_task_and_open_only_their_ports_and_that_of_the_login() 
     let run = |cluster: &mut Cluster, number| {
         cluster.plan();
         let seen =
-            TaskSeen { state: TaskState::Running, pid: 1, listening: Some(vec![8080, 9000]), ..TaskSeen::pending(TaskNumber(number)) };
+            TaskReport { state: TaskState::Running, pid: 1, listening: Some(vec![8080, 9000]), ..TaskReport::pending(TaskNumber(number)) };
         cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
         cluster.plan();
     };
@@ -185,7 +186,7 @@ fn new_routes_restart_no_task_and_open_only_their_ports_and_that_of_the_login() 
 #[test]
 fn a_route_must_lead_somewhere_and_fit_into_the_table() {
     let cluster = Cluster::new(1);
-    let check = |routes| cluster.state.check_public(&Project::FIRST, &[("web".to_owned(), routed(routes))].into());
+    let check = |routes| cluster.state.check_public(&ProjectName::FIRST, &[("web".to_owned(), routed(routes))].into());
     assert_eq!(check(vec![route("a.org", "a.org/app"), route("a.org/app", ""), route("b.org", "elsewhere.org")]), Ok(()));
     let options = RouteOptions { down_page: Some("x".repeat(30_000)), ..RouteOptions::default() };
     let names = (0..100).flat_map(|n| route(&format!("n{n}.org"), "").names).collect();
@@ -206,8 +207,8 @@ fn a_route_must_lead_somewhere_and_fit_into_the_table() {
 fn a_login_of_another_project_needs_the_permission_of_a_link() {
     for (written, is_allowed) in [("login", true), ("/login", false), ("sso/login", false)] {
         let mut spec = ServiceSpec { external: Some("192.0.2.1:80".into()), command: Vec::new(), ..routed(vec![behind(written, 0)]) };
-        Project::parse("blog").expect("a name").use_full_names(&mut spec);
-        let checked = Rights::default().check_service("blog/web", &spec, None);
+        ProjectName::parse("blog").expect("a name").use_full_names(&mut spec);
+        let checked = Permissions::default().check_service("blog/web", &spec, None);
         assert_eq!(checked.is_ok(), is_allowed, "{written}: {checked:?}");
     }
 }

@@ -1,19 +1,19 @@
 //! Tests which machines may get the cluster's public address from the leader.
 
 use crate::support::plan::*;
-use disco_model::{machines::instance::Attached, network::ingress::INGRESS_LABEL};
+use disco_model::{machines::instance::AddressLocation, network::ingress::INGRESS_LABEL};
 
 /// Three managers and a worker. The second manager has the address.
 fn with_address() -> Play {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, None)], &[1, 2, 3], &[]);
     play.state.launch.insert(parameter::ADDRESS.into(), "eipalloc-1".into());
-    play.observed.attachment.succeeded(Attached { id: "i-2".into(), address: "192.0.2.1:5080".into() }, NOW.mono);
+    play.observed.attachment.succeeded(AddressLocation { id: "i-2".into(), address: "192.0.2.1:5080".into() }, NOW.mono);
     play
 }
 
 /// The machines that the plan offers to the provider as candidates for the address. Empty if the plan does not call the provider.
 fn offered(play: &Play) -> String {
-    let ids = |decision| if let Decision::Call(Call::Attach { ids, .. }) = decision { Some(ids.join(" ")) } else { None };
+    let ids = |decision| if let Decision::Call(PlannedCall::Attach { ids, .. }) = decision { Some(ids.join(" ")) } else { None };
     play.decide().into_iter().find_map(ids).unwrap_or_default()
 }
 
@@ -47,7 +47,7 @@ fn the_address_moves_only_if_another_node_is_more_suitable() {
 #[test]
 fn a_new_leader_accepts_the_address_on_any_manager() {
     let mut play = with_address();
-    play.observed = Observed::new(NOW.mono);
+    play.observed = LeaderObservations::new(NOW.mono);
     assert_eq!(offered(&play), "i-1 i-2 i-3");
 }
 

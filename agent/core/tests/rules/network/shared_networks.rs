@@ -4,12 +4,12 @@ use crate::{
     network::table::{calling, table_at, with_volume},
     support::cluster::{Cluster, container, spec},
 };
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::ids::NodeId,
     command::Command,
     network::network_options::NetworkMode,
-    services::{health::Milestone, service::ServiceSpec},
+    services::{health::WaitCondition, service::ServiceSpec},
 };
 
 pub fn guest(owner: &str) -> ServiceSpec {
@@ -94,10 +94,10 @@ fn an_owner_is_a_container_of_the_same_project_that_does_not_wait_for_its_guest(
     cluster.set("native", spec("a", 1));
     cluster.set("vpn", container("a", 1));
     cluster.set("app", guest("vpn"));
-    let waits = ServiceSpec { after: Some([("app".into(), Milestone::Started)].into()), ..container("a", 1) };
+    let waits = ServiceSpec { after: Some([("app".into(), WaitCondition::Started)].into()), ..container("a", 1) };
     let guests = ["new", "nobody", "native", "app", "shop/vpn"].map(|owner| ("new", guest(owner)));
     for (name, wrong) in guests.into_iter().chain([("vpn", waits), ("app", calling("native", guest("vpn")))]) {
         let outcome = cluster.apply(Command::ServiceSet { name: name.into(), spec: wrong.clone().into() });
-        assert!(matches!(outcome, Outcome::Refused { code: "invalid", .. }), "{wrong:?}");
+        assert!(matches!(outcome, CommandOutcome::Refused { code: "invalid", .. }), "{wrong:?}");
     }
 }

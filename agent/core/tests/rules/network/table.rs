@@ -1,18 +1,18 @@
 //! Tests the table of the network that each node gets, and changes of links and networks.
 
 use crate::support::cluster::{Cluster, container, spec};
-use disco_core::logic::{plan, state::Outcome};
+use disco_core::logic::{plan, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     command::Command,
     network::{
         open_port::{OpenPort, open_ports},
-        public::{Public, PublicName},
-        table::{Attachment, Member, NetworkTable},
+        public::{PublicName, PublicSpec},
+        table::{NetworkAttachment, NetworkService, NetworkTable},
     },
     projects::{
         change::{LinkTarget, ProjectChange},
-        project::Project,
+        project::ProjectName,
         script::Declaration,
     },
     services::{
@@ -51,7 +51,7 @@ fn pair(db: ServiceSpec) -> Cluster {
     cluster
 }
 
-fn db(cluster: &Cluster) -> Member {
+fn db(cluster: &Cluster) -> NetworkService {
     table_at(cluster, "web").members["db"].clone()
 }
 
@@ -89,7 +89,7 @@ fn tasks_that_are_not_routed_are_reached_through_the_proxy() {
     cluster.run("db", container("a", 1));
     let task = cluster.newest("db");
     assert_eq!((db(&cluster).is_proxied, cluster.state.target("db").endpoints[0].routed), (false, task.address));
-    cluster.report_change(task.number, |seen| seen.attachment = Some(Attachment::Proxied));
+    cluster.report_change(task.number, |seen| seen.attachment = Some(NetworkAttachment::Proxied));
     let db = db(&cluster);
     assert_eq!((db.is_proxied, db.seats[0].is_direct, db.takers, db.answers), (true, false, vec![], vec![]));
 }
@@ -97,7 +97,7 @@ fn tasks_that_are_not_routed_are_reached_through_the_proxy() {
 #[test]
 fn links_prefer_healthy_and_listening_tasks_and_visitors_get_only_healthy_ones() {
     let names = vec![PublicName::parse("a.org").expect("it is a name")];
-    let public = Some(Public { names, ..Public::default() }.into());
+    let public = Some(PublicSpec { names, ..PublicSpec::default() }.into());
     let mut cluster = pair(ServiceSpec {
         public,
         ports: vec![PortSpec { port: 80, public: None, udp: false, at: None, scope: None }],
@@ -149,7 +149,7 @@ fn a_task_that_is_being_replaced_keeps_its_links_until_it_has_ended() {
 #[test]
 fn a_link_replaces_a_container_only_for_a_new_or_changed_variable() {
     let link = |target: Option<&str>, port| Command::Project {
-        project: Project::FIRST,
+        project: ProjectName::FIRST,
         change: ProjectChange::Links {
             service: "web".into(),
             links: [("db".into(), target.map(|it| LinkTarget { service: it.into(), port }))].into(),
@@ -168,7 +168,7 @@ fn a_link_replaces_a_container_only_for_a_new_or_changed_variable() {
             (link(None, None), true, false),
         ] {
             let before = cluster.newest("web").number;
-            assert_eq!(cluster.apply(command.clone()), Outcome::Done);
+            assert_eq!(cluster.apply(command.clone()), CommandOutcome::Done);
             cluster.settle();
             let found = (cluster.newest("web").number == before, table_at(&cluster, "db").allows("web", "db"));
             assert_eq!(found, (is_kept, is_allowed), "Compose: {compose}, {command:?}");
@@ -180,12 +180,13 @@ fn a_link_replaces_a_container_only_for_a_new_or_changed_variable() {
 fn a_change_of_networks_replaces_only_fixed_tasks_as_the_plan_says() {
     let mut cluster = pair(container("a", 1));
     let first = cluster.newest("web").number;
-    for (network, attachment, words) in [("a", Some(Attachment::Proxied), "its tasks keep running"), ("b", None, "its tasks are replaced")]
+    for (network, attachment, words) in
+        [("a", Some(NetworkAttachment::Proxied), "its tasks keep running"), ("b", None, "its tasks are replaced")]
     {
         cluster.report_change(first, |seen| seen.attachment = attachment);
         let next = within(network, container("a", 1));
         let declaration = Declaration { services: [("web".into(), next.clone())].into(), ..Declaration::default() };
-        let changes = plan::changes(&cluster.state, &Project::FIRST, &declaration, &Default::default(), false);
+        let changes = plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false);
         assert!(format!("{changes:?}").contains(words), "{changes:?}");
         cluster.run("web", next);
         assert_eq!(cluster.newest("web").number == first, attachment.is_some());
@@ -260,9 +261,9 @@ fn networks_are_checked_and_belong_to_their_project() {
         ["", "a/b/c", "a b"].map(|name| within(name, container("a", 1))).into_iter().chain([within("a", spec("a", 1)), many, named])
     {
         let outcome = cluster.apply(Command::ServiceSet { name: "web".into(), spec: wrong.clone().into() });
-        assert!(matches!(outcome, Outcome::Refused { code: "invalid", .. }), "{wrong:?}");
+        assert!(matches!(outcome, CommandOutcome::Refused { code: "invalid", .. }), "{wrong:?}");
     }
     let mut spec = within("back", crate::network::shared_networks::guest("vpn"));
-    Project::of("blog/web").use_full_names(&mut spec);
+    ProjectName::of("blog/web").use_full_names(&mut spec);
     assert_eq!((spec.network_names().next(), spec.network_owner()), (Some("blog/back"), Some("blog/vpn")));
 }

@@ -1,13 +1,13 @@
 //! Tests which node builds and when, and that tasks go only to processors that can run their image.
 
 use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::{digest::Digest, ids::NodeId},
     command::Command,
     projects::{
         builds::{BUILDER, BuildOrder, service_name},
-        project::Project,
+        project::ProjectName,
         secret::PROVIDER,
     },
     services::{
@@ -29,17 +29,17 @@ fn mixed() -> Cluster {
 
 fn push(cluster: &mut Cluster, name: &str, number: u8, architectures: &[&str]) -> ServiceSpec {
     let (digest, architectures) = (Digest::new([number; 32]), Some(architectures.iter().map(ToString::to_string).collect()));
-    assert_eq!(cluster.apply(Command::ImageSet { name: name.into(), digest, bytes: 1, architectures }), Outcome::Done);
+    assert_eq!(cluster.apply(Command::ImageSet { name: name.into(), digest, bytes: 1, architectures }), CommandOutcome::Done);
     ServiceSpec { container: Some(ContainerSpec::new(Image { name: name.into(), digest: Some(digest) }).into()), ..spec("app", 2) }
 }
 
 fn order(architecture: &str) -> BuildOrder {
-    BuildOrder { project: Project::FIRST, architecture: architecture.into(), secrets: Vec::new(), options: None }
+    BuildOrder { project: ProjectName::FIRST, architecture: architecture.into(), secrets: Vec::new(), options: None }
 }
 
 fn build(cluster: &mut Cluster, architecture: &str) -> String {
-    assert_eq!(cluster.apply(Command::BuildStart(order(architecture).into())), Outcome::Done);
-    service_name(&Project::FIRST, cluster.index)
+    assert_eq!(cluster.apply(Command::BuildStart(order(architecture).into())), CommandOutcome::Done);
+    service_name(&ProjectName::FIRST, cluster.index)
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn a_labelled_node_builds_and_an_impossible_build_is_refused() {
         (BuildOrder { secrets: vec![PROVIDER.into()], ..order("x86_64") }, "no secret can have the name"),
     ] {
         let outcome = cluster.apply(Command::BuildStart(order.into()));
-        assert!(matches!(&outcome, Outcome::Refused { why, .. } if why.contains(expected)), "{outcome:?}");
+        assert!(matches!(&outcome, CommandOutcome::Refused { why, .. } if why.contains(expected)), "{outcome:?}");
     }
 }
 

@@ -2,35 +2,35 @@
 
 use crate::support::single_node::{World, spec};
 use disco_model::{
-    base::{digest::Digest, ids::Ticket},
+    base::{digest::Digest, ids::RequestTicket},
     cluster::settings::SettingsChange,
     command::{Command, ProjectChange},
     io::Input,
-    network::public::{Public, PublicName},
+    network::public::{PublicName, PublicSpec},
     projects::{
-        permissions::Rights,
-        project::Project,
-        script::{Declaration, Hook, ScriptReport},
-        version::{Draft, PlanOf},
+        permissions::Permissions,
+        project::ProjectName,
+        script::{Declaration, ScriptHook, ScriptReport},
+        version::{PlanSubject, VersionDraft},
     },
-    query::{Answer, Op, Principal, Query, Request},
+    query::{Answer, Principal, Query, Request, WriteOp},
     services::{
         container::{ContainerSpec, Image, Mount, MountSource},
-        container_options::{Limit, Surroundings},
+        container_options::{ContainerOptions, Ulimit},
         service::{Replicas, ServiceSpec},
     },
     volumes::{
-        backup_options::{Backups, Bucket},
+        backup_options::{BackupOptions, Bucket},
         nfs::NfsShare,
     },
 };
 
-pub fn blog() -> Project {
-    Project::parse("blog").expect("the name is valid")
+pub fn blog() -> ProjectName {
+    ProjectName::parse("blog").expect("the name is valid")
 }
 
-pub fn deployer(project: &Project, allow: &str) -> Principal {
-    Principal::Deploy(project.clone(), Some(Rights::parse(allow).expect("the permissions exist")))
+pub fn deployer(project: &ProjectName, allow: &str) -> Principal {
+    Principal::Deploy(project.clone(), Some(Permissions::parse(allow).expect("the permissions exist")))
 }
 
 fn container(change: impl FnOnce(&mut ContainerSpec)) -> ServiceSpec {
@@ -49,7 +49,7 @@ fn privileged() -> ServiceSpec {
 
 fn public(name: &str) -> ServiceSpec {
     let names = vec![PublicName::parse(name).expect("the name is valid")];
-    ServiceSpec { public: Some(Public { names, ..Public::default() }.into()), ..ordinary() }
+    ServiceSpec { public: Some(PublicSpec { names, ..PublicSpec::default() }.into()), ..ordinary() }
 }
 
 pub fn web(spec: ServiceSpec) -> Declaration {
@@ -57,25 +57,26 @@ pub fn web(spec: ServiceSpec) -> Declaration {
 }
 
 /// Answers the calls of scripts until none is due. Returns the rights with which `configure` ran.
-pub fn run_scripts(world: &mut World, declaration: &Declaration) -> Option<Rights> {
-    assert_eq!(world.hook(), Some(Hook::Configure));
+pub fn run_scripts(world: &mut World, declaration: &Declaration) -> Option<Permissions> {
+    assert_eq!(world.hook(), Some(ScriptHook::Configure));
     let rights = world.calls.iter().next().and_then(|(_, call)| call.modules.rights);
     while let Some(hook) = world.hook() {
-        world.answer(Ok(ScriptReport { declared: (hook == Hook::Configure).then(|| declaration.clone()), ..ScriptReport::default() }));
+        world
+            .answer(Ok(ScriptReport { declared: (hook == ScriptHook::Configure).then(|| declaration.clone()), ..ScriptReport::default() }));
         world.advance(10);
     }
     rights
 }
 
 /// Modules that differ from all earlier ones.
-pub fn draft(world: &World) -> Draft {
-    Draft { files: [("cluster.js".into(), format!("// {}", world.asked))].into(), ..Draft::default() }
+pub fn draft(world: &World) -> VersionDraft {
+    VersionDraft { files: [("cluster.js".into(), format!("// {}", world.asked))].into(), ..VersionDraft::default() }
 }
 
 /// The error of the plan.
-fn plan(world: &mut World, principal: &Principal, project: &Project, of: PlanOf, declaration: &Declaration) -> String {
+fn plan(world: &mut World, principal: &Principal, project: &ProjectName, of: PlanSubject, declaration: &Declaration) -> String {
     world.asked += 1;
-    let (ticket, request) = (Ticket(world.asked), Request::Plan { project: project.clone(), of });
+    let (ticket, request) = (RequestTicket(world.asked), Request::Plan { project: project.clone(), of });
     world.input(Input::Request { ticket, principal: principal.clone(), request });
     run_scripts(world, declaration);
     match world.answers.remove(&ticket.0) {
@@ -84,15 +85,15 @@ fn plan(world: &mut World, principal: &Principal, project: &Project, of: PlanOf,
     }
 }
 
-fn error_of(world: &mut World, project: &Project) -> String {
+fn error_of(world: &mut World, project: &ProjectName) -> String {
     world.status(Query::Status).projects.into_iter().find(|view| view.project == *project).expect("the project exists").error
 }
 
 /// Plans, and applies whatever the plan says. Returns the error, which must be the same in both.
-pub fn apply(world: &mut World, principal: &Principal, project: &Project, declaration: &Declaration) -> String {
+pub fn apply(world: &mut World, principal: &Principal, project: &ProjectName, declaration: &Declaration) -> String {
     let draft = draft(world);
-    let planned = plan(world, principal, project, PlanOf::Draft(draft.clone()), declaration);
-    let answer = world.ask(principal.clone(), Op::Apply { project: project.clone(), draft: draft.into() });
+    let planned = plan(world, principal, project, PlanSubject::Draft(draft.clone()), declaration);
+    let answer = world.ask(principal.clone(), WriteOp::Apply { project: project.clone(), draft: draft.into() });
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     run_scripts(world, declaration);
     let applied = error_of(world, project);
@@ -100,8 +101,8 @@ pub fn apply(world: &mut World, principal: &Principal, project: &Project, declar
     planned
 }
 
-fn by_hook(world: &mut World, project: &Project, command: Command) -> String {
-    match world.ask(Principal::Script { term: world.term(), project: project.clone() }, Op::Command(command)) {
+fn by_hook(world: &mut World, project: &ProjectName, command: Command) -> String {
+    match world.ask(Principal::Script { term: world.term(), project: project.clone() }, WriteOp::Command(command)) {
         Answer::Written { .. } => String::new(),
         Answer::Refused { why, .. } => why,
         other => panic!("{other:?}"),
@@ -112,12 +113,12 @@ fn by_hook(world: &mut World, project: &Project, command: Command) -> String {
 fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_apply_and_a_hook() {
     let share = MountSource::Nfs(NfsShare { source: "nas:/x".into(), options: String::new() });
     let folder = |path: &str, read_only| container(|c| c.mounts.push(Mount::new(MountSource::Node(path.into()), "/x".into(), read_only)));
-    let around = |surroundings: Surroundings| container(|c| c.surroundings = Some(surroundings.into()));
+    let around = |surroundings: ContainerOptions| container(|c| c.surroundings = Some(surroundings.into()));
     let external = |address: &str| ServiceSpec { external: Some(address.into()), replicas: Replicas::Count(0), ..ServiceSpec::default() };
     let link = |to: &str| ServiceSpec { links: Some([("db".into(), to.into())].into()), ..ordinary() };
     let network = |name: &str| ServiceSpec { networks: Some([(name.into(), vec![])].into()), ..ordinary() };
     let dns = |server: &str| container(|c| c.surroundings.get_or_insert_default().network.get_or_insert_default().dns.push(server.into()));
-    let limit = Limit { soft: Some(9), hard: Some(9) };
+    let limit = Ulimit { soft: Some(9), hard: Some(9) };
     let table = [
         (ordinary(), ""),
         (container(|c| c.capabilities_added.push("CHOWN".into())), ""),
@@ -135,9 +136,9 @@ fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_ap
         (folder("/etc", true), "node"),
         (container(|c| c.mounts.push(Mount::new(share, "/x".into(), true))), "node"),
         (folder("/etc/localtime", false), "node"),
-        (around(Surroundings { unconfined: true, ..Surroundings::default() }), "node"),
-        (around(Surroundings { tmpfs: [("/t".into(), "dev".into())].into(), ..Surroundings::default() }), "node"),
-        (around(Surroundings { limits: [("rtprio".into(), limit)].into(), ..Surroundings::default() }), "node"),
+        (around(ContainerOptions { unconfined: true, ..ContainerOptions::default() }), "node"),
+        (around(ContainerOptions { tmpfs: [("/t".into(), "dev".into())].into(), ..ContainerOptions::default() }), "node"),
+        (around(ContainerOptions { limits: [("rtprio".into(), limit)].into(), ..ContainerOptions::default() }), "node"),
         (external("127.0.0.1:5432"), "node"),
         (external("localhost:5432"), "node"),
         (network("back"), ""),
@@ -153,7 +154,7 @@ fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_ap
     ];
     for (spec, needed) in table {
         let (mut world, project) = (World::new(), blog());
-        assert_eq!(apply(&mut world, &Principal::Admin, &Project::FIRST, &web(public("example.org"))), "");
+        assert_eq!(apply(&mut world, &Principal::Admin, &ProjectName::FIRST, &web(public("example.org"))), "");
         let others = ["run", "processes", "node", "projects", "cluster"].map(|word| if word == needed { "" } else { word }).join(",");
         let lacking = deployer(&project, if needed.is_empty() { "" } else { &others });
         let is_right = |error: &str| if needed.is_empty() { error.is_empty() } else { error.contains(&format!("--allow {needed}`")) };
@@ -174,11 +175,11 @@ fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_ap
 
 #[test]
 fn the_cluster_itself_needs_a_permission_and_a_disk_an_administrator() {
-    let (mut world, first) = (World::new(), Project::FIRST);
+    let (mut world, first) = (World::new(), ProjectName::FIRST);
     let nodes = |max| Declaration { settings: SettingsChange { max_nodes: Some(max), ..Default::default() }, ..Declaration::default() };
-    let with = |backups: Backups| Declaration { backups: Some(backups.into()), ..nodes(9) };
+    let with = |backups: BackupOptions| Declaration { backups: Some(backups.into()), ..nodes(9) };
     let bucket = Bucket { path: "copies".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "key".into() };
-    let bucket = with(Backups { bucket: Some(bucket), ..Backups::default() });
+    let bucket = with(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() });
     assert_eq!(apply(&mut world, &Principal::Admin, &first, &nodes(9)), "");
     let plain = deployer(&first, "");
     assert_eq!(apply(&mut world, &plain, &first, &nodes(9)), "", "options that stay need no permission");
@@ -190,41 +191,41 @@ fn the_cluster_itself_needs_a_permission_and_a_disk_an_administrator() {
         assert_eq!(apply(&mut world, &deployer(&first, "cluster"), &first, &declaration), "");
     }
     assert_eq!(by_hook(&mut world, &first, Command::Scale(1)), "");
-    let disk = with(Backups { disks: [("db".into(), 1)].into(), ..Backups::default() });
+    let disk = with(BackupOptions { disks: [("db".into(), 1)].into(), ..BackupOptions::default() });
     assert!(apply(&mut world, &deployer(&first, "cluster"), &first, &disk).contains("may not add a `disk`"));
 }
 
 #[test]
 fn modules_have_the_rights_of_their_certificate_however_they_are_sent() {
     let (mut world, project) = (World::new(), blog());
-    for (principal, rights) in [(deployer(&project, "node"), Rights::parse("node")), (Principal::Admin, None)] {
+    for (principal, rights) in [(deployer(&project, "node"), Permissions::parse("node")), (Principal::Admin, None)] {
         let change = ProjectChange::ModulesPut(draft(&world).files);
-        world.ask(principal, Op::Command(Command::Project { project: project.clone(), change }));
+        world.ask(principal, WriteOp::Command(Command::Project { project: project.clone(), change }));
         assert_eq!(run_scripts(&mut world, &Declaration::default()), rights);
     }
-    world.ask(deployer(&Project::FIRST, ""), Op::Command(Command::ModulesPut(draft(&world).files)));
-    assert_eq!(run_scripts(&mut world, &Declaration::default()), Rights::parse(""));
+    world.ask(deployer(&ProjectName::FIRST, ""), WriteOp::Command(Command::ModulesPut(draft(&world).files)));
+    assert_eq!(run_scripts(&mut world, &Declaration::default()), Permissions::parse(""));
 }
 
 #[test]
 fn a_rollback_gains_no_rights_and_takes_none_from_the_stored_version() {
     let (mut world, project) = (World::new(), blog());
     let limited = deployer(&project, "");
-    let back = |change| Op::Command(Command::Project { project: blog(), change });
+    let back = |change| WriteOp::Command(Command::Project { project: blog(), change });
     assert_eq!(apply(&mut world, &Principal::Admin, &project, &web(privileged())), "");
     assert_eq!(apply(&mut world, &limited, &project, &Declaration::default()), "");
-    assert!(plan(&mut world, &limited, &project, PlanOf::Rollback(None), &web(privileged())).contains("--allow node"));
+    assert!(plan(&mut world, &limited, &project, PlanSubject::Rollback(None), &web(privileged())).contains("--allow node"));
     world.ask(limited.clone(), back(ProjectChange::ModulesRollback));
-    assert_eq!(run_scripts(&mut world, &web(privileged())), Rights::parse(""));
+    assert_eq!(run_scripts(&mut world, &web(privileged())), Permissions::parse(""));
     assert!(error_of(&mut world, &project).contains("--allow node") && world.status(Query::Status).services.is_empty());
 
     world.ask(Principal::Admin, back(ProjectChange::ReturnTo(1)));
     assert_eq!(run_scripts(&mut world, &web(privileged())), None);
     assert_eq!(world.service("blog/web").record.spec().node_rights().len(), 1);
     world.ask(Principal::Admin, back(ProjectChange::ReturnTo(2)));
-    assert_eq!(run_scripts(&mut world, &Declaration::default()), Rights::parse(""), "these modules are not the administrator's");
+    assert_eq!(run_scripts(&mut world, &Declaration::default()), Permissions::parse(""), "these modules are not the administrator's");
     world.ask(limited, back(ProjectChange::ReturnTo(1)));
-    assert_eq!(run_scripts(&mut world, &web(privileged())), Rights::parse(""));
+    assert_eq!(run_scripts(&mut world, &web(privileged())), Permissions::parse(""));
 }
 
 #[test]
@@ -232,8 +233,8 @@ fn an_administrator_can_return_from_more_rights_to_the_version_of_a_deploy_certi
     let (mut world, project) = (World::new(), blog());
     assert_eq!(apply(&mut world, &deployer(&project, ""), &project, &web(ordinary())), "");
     assert_eq!(apply(&mut world, &Principal::Admin, &project, &web(privileged())), "");
-    assert_eq!(plan(&mut world, &Principal::Admin, &project, PlanOf::Rollback(None), &web(ordinary())), "");
-    world.ask(Principal::Admin, Op::Command(Command::Project { project: blog(), change: ProjectChange::ReturnTo(1) }));
+    assert_eq!(plan(&mut world, &Principal::Admin, &project, PlanSubject::Rollback(None), &web(ordinary())), "");
+    world.ask(Principal::Admin, WriteOp::Command(Command::Project { project: blog(), change: ProjectChange::ReturnTo(1) }));
     run_scripts(&mut world, &web(ordinary()));
     assert_eq!((error_of(&mut world, &project).as_str(), world.service("blog/web").record.spec().node_rights()), ("", vec![]));
 }
@@ -259,12 +260,12 @@ fn a_service_cannot_be_brought_back_to_rights_that_an_administrator_gave_it() {
 fn another_project_uses_the_role_of_the_nodes_only_for_the_bucket_of_the_first_one() {
     let with = |path: &str| {
         let bucket = Bucket { path: path.into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: String::new() };
-        Declaration { backups: Some(Backups { bucket: Some(bucket), ..Backups::default() }.into()), ..Declaration::default() }
+        Declaration { backups: Some(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }.into()), ..Declaration::default() }
     };
     assert_eq!(with("own").kind(), 8, "earlier releases refuse a bucket without a key");
     let (mut world, plain) = (World::new(), deployer(&blog(), ""));
     assert!(apply(&mut world, &plain, &blog(), &with("other")).contains("needs the cluster's bucket"));
-    assert_eq!(apply(&mut world, &Principal::Admin, &Project::FIRST, &with("own")), "");
+    assert_eq!(apply(&mut world, &Principal::Admin, &ProjectName::FIRST, &with("own")), "");
     assert_eq!(apply(&mut world, &plain, &blog(), &with("other")), "");
     assert_eq!(world.replica.state().script_of(&blog()).and_then(|script| script.backups.clone()), with("own").backups);
     assert!(world.status(Query::Status).problem_texts().is_empty(), "no key is missing");

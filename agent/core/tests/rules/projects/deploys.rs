@@ -8,23 +8,23 @@ use disco_model::{
     command::{Command, ProjectChange},
     problem::Problem,
     projects::{
-        deploy::{DeployRecord, DeployReport, DeployWish, Fault, Source},
-        project::Project,
+        deploy::{DeployFailure, DeployRecord, DeployReport, DeployRequest, DeploySource},
+        project::ProjectName,
         script::Declaration,
-        version::Draft,
+        version::VersionDraft,
     },
-    query::{Answer, Op, Principal, Query, View},
+    query::{Answer, Principal, Query, QueryResult, WriteOp},
     services::service::ServiceSpec,
 };
 
 fn following(branch: &str) -> Declaration {
-    let source = Source { project: "blog".into(), branch: branch.into(), allow: "builds".into(), ..Source::default() };
+    let source = DeploySource { project: "blog".into(), branch: branch.into(), allow: "builds".into(), ..DeploySource::default() };
     let spec = ServiceSpec { deploy: Some(source.into()), ..ordinary() };
     Declaration { services: [("deploy-blog".into(), spec)].into(), ..Declaration::default() }
 }
 
 fn declare(world: &mut World, declaration: &Declaration) {
-    assert_eq!(apply(world, &Principal::Admin, &Project::FIRST, declaration), "");
+    assert_eq!(apply(world, &Principal::Admin, &ProjectName::FIRST, declaration), "");
     world.advance(3_000);
 }
 
@@ -51,14 +51,14 @@ fn written(answer: Answer) -> Result<u64, &'static str> {
 }
 
 fn change(world: &mut World, by: Principal, change: ProjectChange) -> Result<u64, &'static str> {
-    written(world.ask(by, Op::Command(Command::Project { project: blog(), change })))
+    written(world.ask(by, WriteOp::Command(Command::Project { project: blog(), change })))
 }
 
 fn report(world: &mut World, report: DeployReport) -> Result<u64, &'static str> {
     change(world, deployer(&blog(), "builds"), ProjectChange::DeployReport(report))
 }
 
-fn wish(world: &mut World, wish: DeployWish) -> Result<(), &'static str> {
+fn wish(world: &mut World, wish: DeployRequest) -> Result<(), &'static str> {
     change(world, Principal::Admin, ProjectChange::DeployWish(wish)).map(drop)
 }
 
@@ -74,23 +74,23 @@ fn begin(world: &mut World, letter: &str) -> u64 {
 }
 
 fn store(world: &mut World, letter: &str) -> Result<(), &'static str> {
-    let draft = Draft { commit: Some(id(letter)), ..draft(world) }.into();
-    written(world.ask(deployer(&blog(), "builds"), Op::Apply { project: blog(), draft }))?;
+    let draft = VersionDraft { commit: Some(id(letter)), ..draft(world) }.into();
+    written(world.ask(deployer(&blog(), "builds"), WriteOp::Apply { project: blog(), draft }))?;
     run_scripts(world, &web(ordinary()));
     Ok(())
 }
 
-fn end(world: &mut World, attempt: u64, fault: Option<Fault>) {
+fn end(world: &mut World, attempt: u64, fault: Option<DeployFailure>) {
     report(world, DeployReport::End { attempt, fault }).expect("the attempt is going on");
 }
 
 fn record(world: &mut World) -> DeployRecord {
-    let View::Deploy(Some(view)) = world.read(Query::Deploy(blog())) else { panic!("expected a deploy") };
+    let QueryResult::Deploy(Some(view)) = world.read(Query::Deploy(blog())) else { panic!("expected a deploy") };
     view.record
 }
 
 fn current(world: &mut World) -> Option<String> {
-    let View::History(versions) = world.read(Query::History(blog())) else { panic!("expected the history") };
+    let QueryResult::History(versions) = world.read(Query::History(blog())) else { panic!("expected the history") };
     versions.into_iter().find(|version| version.is_current)?.commit
 }
 
@@ -116,12 +116,12 @@ fn the_newest_commit_follows_the_one_that_is_being_built() {
 #[test]
 fn a_failed_commit_is_taken_back_and_waits_for_a_change() {
     let changes: [fn(&mut World); 2] =
-        [|world| wish(world, DeployWish::Retry).expect("nothing is pinned"), |world| declare(world, &following("other"))];
+        [|world| wish(world, DeployRequest::Retry).expect("nothing is pinned"), |world| declare(world, &following("other"))];
     for change in changes {
         let world = &mut world();
         let attempt = begin(world, "b");
         store(world, "b").expect("it is being built");
-        end(world, attempt, Some(Fault::default()));
+        end(world, attempt, Some(DeployFailure::default()));
         run_scripts(world, &web(ordinary()));
         assert_eq!((current(world), poll(world, "b"), has_failed(world)), (Some(id("a")), None, true));
         change(world);
@@ -138,9 +138,9 @@ fn an_attempt_that_is_cut_short_is_repeated_but_not_for_ever() {
     store(&mut world, "b").expect("it is being built");
     let world = &mut world.restart();
     world.advance(5_000);
-    end(world, attempt, Some(Fault::default()));
+    end(world, attempt, Some(DeployFailure::default()));
     let attempt = begin(world, "b");
-    end(world, attempt, Some(Fault { is_cut_short: true, ..Fault::default() }));
+    end(world, attempt, Some(DeployFailure { is_cut_short: true, ..DeployFailure::default() }));
     // The task dies without a word.
     for _ in 0..4 {
         assert!(!has_failed(world));
@@ -158,9 +158,9 @@ fn a_rollback_calls_off_the_attempt_and_pins_the_version() {
     begin(world, "c");
     change(world, Principal::Admin, ProjectChange::ModulesRollback).expect("there is an earlier version");
     assert_eq!((store(world, "c"), poll(world, "d"), record(world).deployed), (Err("stale"), None, Some(id("a"))));
-    assert_eq!([wish(world, DeployWish::Retry), wish(world, DeployWish::Pin("-b".into()))], [Err("invalid"); 2]);
-    assert_eq!((wish(world, DeployWish::Pin(id("b"))), poll(world, "d")), (Ok(()), Some(id("b"))));
-    assert_eq!((wish(world, DeployWish::Unpin), poll(world, "d")), (Ok(()), Some(id("d"))));
+    assert_eq!([wish(world, DeployRequest::Retry), wish(world, DeployRequest::Pin("-b".into()))], [Err("invalid"); 2]);
+    assert_eq!((wish(world, DeployRequest::Pin(id("b"))), poll(world, "d")), (Ok(()), Some(id("b"))));
+    assert_eq!((wish(world, DeployRequest::Unpin), poll(world, "d")), (Ok(()), Some(id("d"))));
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn a_certificate_ends_with_its_task() {
     let first = record(world).pass.expect("the task has one");
     assert_eq!(accepted(world), std::slice::from_ref(&first.key));
     assert!(world.secrets.iter().all(|(task, secrets)| secrets.len() == usize::from(*task == first.task)));
-    written(world.ask(Principal::Admin, Op::Command(Command::ServiceRestart("deploy-blog".into())))).expect("it exists");
+    written(world.ask(Principal::Admin, WriteOp::Command(Command::ServiceRestart("deploy-blog".into())))).expect("it exists");
     world.advance(3_000);
     let second = record(world).pass.expect("the task has one");
     assert!(first.key != second.key && world.running.contains_key(&second.task));
@@ -194,6 +194,6 @@ fn a_certificate_ends_with_its_task() {
 fn nobody_gains_rights_through_a_deploy() {
     let world = &mut world();
     assert_eq!(change(world, deployer(&blog(), ""), ProjectChange::DeployReport(DeployReport::Head(id("b")))), Err("denied"));
-    assert!(apply(world, &deployer(&Project::FIRST, "node"), &Project::FIRST, &following("main")).contains("--allow cluster"));
+    assert!(apply(world, &deployer(&ProjectName::FIRST, "node"), &ProjectName::FIRST, &following("main")).contains("--allow cluster"));
     assert!(apply(world, &Principal::Admin, &blog(), &following("main")).contains("first project"));
 }

@@ -4,7 +4,7 @@ use crate::support::single_node::{World, spec};
 use disco_core::logic::state::State;
 use disco_model::{
     base::{
-        ids::{RequestId, Ticket},
+        ids::{RequestId, RequestTicket},
         limits::{PROJECTS_MAX, SCRIPT_TURN_MS},
     },
     cluster::settings::SettingsChange,
@@ -12,20 +12,20 @@ use disco_model::{
     io::Input,
     projects::{
         plan_line::PlannedChange,
-        project::Project,
-        script::{Declaration, Hook, Registration, RegistrationKind, ScriptReport},
+        project::ProjectName,
+        script::{Declaration, HookRegistration, RegistrationKind, ScriptHook, ScriptReport},
     },
-    query::{Answer, Op, Principal, Query, Request, View, Written},
+    query::{Answer, Principal, Query, QueryResult, Request, WriteOp, WriteResult},
     services::{
         container::{ContainerSpec, Image},
         service::ServiceSpec,
     },
-    volumes::backup_options::Backups,
+    volumes::backup_options::BackupOptions,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-fn project(name: &str) -> Project {
-    Project::parse(name).expect("the name of a project is valid")
+fn project(name: &str) -> ProjectName {
+    ProjectName::parse(name).expect("the name of a project is valid")
 }
 
 fn declares(services: &[(&str, ServiceSpec)], keys: &[(&str, &str)]) -> ScriptReport {
@@ -35,7 +35,7 @@ fn declares(services: &[(&str, ServiceSpec)], keys: &[(&str, &str)]) -> ScriptRe
 }
 
 fn registering(kinds: &[RegistrationKind]) -> ScriptReport {
-    let registrations = (0..).zip(kinds).map(|(number, kind)| Registration { number, kind: kind.clone() }).collect();
+    let registrations = (0..).zip(kinds).map(|(number, kind)| HookRegistration { number, kind: kind.clone() }).collect();
     ScriptReport { registrations, ..declares(&[], &[]) }
 }
 
@@ -44,11 +44,11 @@ fn modules(text: &str) -> BTreeMap<String, String> {
 }
 
 fn change(world: &mut World, of: &str, change: ProjectChange) -> Answer {
-    world.ask(Principal::Admin, Op::Command(Command::Project { project: project(of), change }))
+    world.ask(Principal::Admin, WriteOp::Command(Command::Project { project: project(of), change }))
 }
 
 /// The script calls that wait for a result: the project and the hook of each.
-fn called(world: &World) -> Vec<(String, Hook)> {
+fn called(world: &World) -> Vec<(String, ScriptHook)> {
     world.calls.iter().map(|(_, call)| (call.project.to_string(), call.hook.clone())).collect()
 }
 
@@ -56,10 +56,10 @@ fn called(world: &World) -> Vec<(String, Hook)> {
 fn apply(world: &mut World, of: &str, text: &str, report: ScriptReport) {
     let answer = change(world, of, ProjectChange::ModulesPut(modules(text)));
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
-    assert_eq!(called(world), [(of.to_string(), Hook::Configure)]);
+    assert_eq!(called(world), [(of.to_string(), ScriptHook::Configure)]);
     world.answer(Ok(report));
     world.advance(10);
-    if called(world) == [(of.to_string(), Hook::Leader)] {
+    if called(world) == [(of.to_string(), ScriptHook::Leader)] {
         world.answer(Ok(ScriptReport::default()));
     }
     world.advance(100);
@@ -70,7 +70,7 @@ fn key(world: &mut World, of: &str, key: &str) -> Option<String> {
     let query = Query::ProjectKey { project: project(of), key: key.into() };
     let ticket = world.send(Request::Read { stale: true, query });
     match world.answers.remove(&ticket) {
-        Some(Answer::Read { view: View::Kv { value, .. }, .. }) => value.map(|value| String::from_utf8(value).expect("text")),
+        Some(Answer::Read { view: QueryResult::Kv { value, .. }, .. }) => value.map(|value| String::from_utf8(value).expect("text")),
         other => panic!("{other:?}"),
     }
 }
@@ -109,7 +109,7 @@ fn two_projects_apply_in_turn_and_neither_changes_the_other() {
     assert_eq!(world.programs(), ["blog"]);
     let answer = change(&mut world, "/", ProjectChange::ModulesRollback);
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
-    assert_eq!(called(&world), [("/".to_string(), Hook::Configure)], "only the first project loads other modules");
+    assert_eq!(called(&world), [("/".to_string(), ScriptHook::Configure)], "only the first project loads other modules");
 }
 
 #[test]
@@ -176,12 +176,12 @@ fn a_script_receives_events_of_its_own_project_with_short_names_and_of_the_clust
     let term = world.term();
     for (of, name) in [("/", "web"), ("blog", "blog/web")] {
         let principal = Principal::Script { term, project: project(of) };
-        let answer = world.ask(principal, Op::Command(Command::Project { project: project(of), change: set(name) }));
+        let answer = world.ask(principal, WriteOp::Command(Command::Project { project: project(of), change: set(name) }));
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     }
-    world.ask(Principal::Admin, Op::NodeDrain { node: "n1".into(), drain: true });
+    world.ask(Principal::Admin, WriteOp::NodeDrain { node: "n1".into(), drain: true });
     let mut received = Vec::new();
-    while let Some(Hook::Registered { argument, .. }) = world.hook() {
+    while let Some(ScriptHook::Registered { argument, .. }) = world.hook() {
         received.push(argument);
         world.answer(Ok(ScriptReport::default()));
         world.advance(10);
@@ -198,12 +198,12 @@ fn a_script_changes_only_its_own_project() {
     let script = Principal::Script { term: world.term(), project: project("blog") };
     let set = ProjectChange::KvSet { key: "k".into(), value: vec![1] };
     let table = [
-        (Op::Command(Command::ServiceScale { name: "blog/web".into(), replicas: 2 }), None),
-        (Op::Command(Command::Project { project: project("blog"), change: set.clone() }), None),
-        (Op::Command(Command::ServiceScale { name: "web".into(), replicas: 2 }), Some("of its own project")),
-        (Op::Command(Command::Project { project: project("shop"), change: set }), Some("of its own project")),
-        (Op::Command(Command::KvSet { key: "k".into(), value: vec![1] }), Some("of its own project")),
-        (Op::Command(Command::Scale(3)), Some("only the script of the cluster's first project")),
+        (WriteOp::Command(Command::ServiceScale { name: "blog/web".into(), replicas: 2 }), None),
+        (WriteOp::Command(Command::Project { project: project("blog"), change: set.clone() }), None),
+        (WriteOp::Command(Command::ServiceScale { name: "web".into(), replicas: 2 }), Some("of its own project")),
+        (WriteOp::Command(Command::Project { project: project("shop"), change: set }), Some("of its own project")),
+        (WriteOp::Command(Command::KvSet { key: "k".into(), value: vec![1] }), Some("of its own project")),
+        (WriteOp::Command(Command::Scale(3)), Some("only the script of the cluster's first project")),
     ];
     for (op, refused) in table {
         let answer = world.ask(script.clone(), op.clone());
@@ -223,18 +223,19 @@ fn a_script_changes_only_its_own_project() {
 #[test]
 fn only_an_administrator_may_plan_a_new_or_larger_disk() {
     let with_disks = |disks: &[(&str, u32)]| {
-        let backups = Backups { disks: disks.iter().map(|(name, gib)| (name.to_string(), *gib)).collect(), ..Backups::default() };
+        let backups =
+            BackupOptions { disks: disks.iter().map(|(name, gib)| (name.to_string(), *gib)).collect(), ..BackupOptions::default() };
         ScriptReport { declared: Some(Declaration { backups: Some(backups.into()), ..Declaration::default() }), ..ScriptReport::default() }
     };
     let mut world = World::new();
     apply(&mut world, "blog", "one", with_disks(&[("db", 10)]));
     let mut plan = |principal: Principal, disks: &[(&str, u32)]| {
         world.asked += 1;
-        let (ticket, request) = (Ticket(world.asked), Request::Plan { project: project("blog"), of: modules("two").into() });
+        let (ticket, request) = (RequestTicket(world.asked), Request::Plan { project: project("blog"), of: modules("two").into() });
         world.input(Input::Request { ticket, principal, request });
         world.answer(Ok(with_disks(disks)));
         let Some(Answer::Planned(plan)) = world.answers.remove(&ticket.0) else { panic!("expected a plan") };
-        let disco_model::query::Plan { error, disks, .. } = *plan;
+        let disco_model::query::ApplyPlan { error, disks, .. } = *plan;
         (error.is_empty(), disks.largest_gib, disks.grows)
     };
     let deployer = || Principal::Deploy(project("blog"), None);
@@ -251,7 +252,7 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
     apply(&mut world, "/", "one", declares(&[("web", spec("first", 1))], &[("k", "first")]));
     let mut ask = |request: Request| {
         world.asked += 1;
-        let ticket = Ticket(world.asked);
+        let ticket = RequestTicket(world.asked);
         world.input(Input::Request { ticket, principal: Principal::Deploy(project("blog"), None), request });
         let planning = world.hook().is_some();
         if planning {
@@ -260,12 +261,12 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
         world.answers.remove(&ticket.0).expect("a cluster of one node answers at once")
     };
     let write = |sequence, op| Request::Write { id: RequestId { client: 9, sequence }, op };
-    let change = |of: &str, change| Op::Command(Command::Project { project: project(of), change });
+    let change = |of: &str, change| WriteOp::Command(Command::Project { project: project(of), change });
     let put = || ProjectChange::ModulesPut(modules("one"));
     let plan = |of: &str| Request::Plan { project: project(of), of: modules("one").into() };
     assert!(matches!(ask(plan("blog")), Answer::Planned(plan) if plan.changes.len() == 1));
     assert!(matches!(ask(write(1, change("blog", put()))), Answer::Written { .. }));
-    let Answer::Read { view: View::Status(status), .. } = ask(Request::Read { stale: true, query: Query::Status }) else {
+    let Answer::Read { view: QueryResult::Status(status), .. } = ask(Request::Read { stale: true, query: Query::Status }) else {
         panic!("the certificate must allow reading the status")
     };
     let names: Vec<&str> = status.services.iter().map(|service| service.record.name.as_str()).collect();
@@ -273,11 +274,11 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
     let refused = [
         plan("/"),
         write(2, change("/", put())),
-        write(3, Op::Command(Command::ModulesPut(modules("one")))),
+        write(3, WriteOp::Command(Command::ModulesPut(modules("one")))),
         write(4, change("blog", ProjectChange::KvSet { key: "k".into(), value: vec![1] })),
         write(5, change("blog", ProjectChange::Remove)),
-        write(6, Op::Command(Command::ServiceScale { name: "blog/web".into(), replicas: 3 })),
-        write(7, Op::Command(Command::Scale(3))),
+        write(6, WriteOp::Command(Command::ServiceScale { name: "blog/web".into(), replicas: 3 })),
+        write(7, WriteOp::Command(Command::Scale(3))),
         Request::Read { stale: true, query: Query::KvGet("k".into()) },
         Request::Read { stale: true, query: Query::Tokens },
         Request::Eval { project: project("blog"), expression: "1".into() },
@@ -297,7 +298,7 @@ fn the_number_of_projects_is_limited_and_a_key_creates_a_project() {
     let mut world = World::new();
     for number in 1..PROJECTS_MAX {
         let answer = change(&mut world, &format!("p{number}"), ProjectChange::KvSet { key: "k".into(), value: vec![1] });
-        assert!(matches!(answer, Answer::Written { result: Written::Done, .. }), "{answer:?}");
+        assert!(matches!(answer, Answer::Written { result: WriteResult::Done, .. }), "{answer:?}");
     }
     let answer = change(&mut world, "more", ProjectChange::KvSet { key: "k".into(), value: vec![1] });
     assert!(matches!(&answer, Answer::Refused { code: "limit", why, .. } if why.contains("256 projects")), "{answer:?}");
@@ -333,5 +334,5 @@ fn a_service_with_an_image_is_refused_until_the_upgrade_is_finished() {
     let error = world.replica.state().script.error.clone();
     assert!(error.contains("disco upgrade --finish"), "{error}");
     world.advance(60_000);
-    assert_eq!(world.hook(), Some(Hook::Configure), "the hook is called again");
+    assert_eq!(world.hook(), Some(ScriptHook::Configure), "the hook is called again");
 }

@@ -4,28 +4,28 @@ use crate::{
     support::cluster::{Cluster, spec},
     volumes::placement::with,
 };
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     command::{Command, ProjectChange},
     projects::{
-        change::Run,
-        permissions::Rights,
-        project::Project,
+        change::RunRequest,
+        permissions::Permissions,
+        project::ProjectName,
         scope::MODULE,
         script::Declaration,
-        version::{StackSecret, Version},
+        version::{ProjectVersion, StackSecret},
     },
     services::service::ServiceSpec,
 };
 
-const FIRST: Project = Project::FIRST;
+const FIRST: ProjectName = ProjectName::FIRST;
 
-fn change(cluster: &mut Cluster, project: &Project, change: ProjectChange) {
-    assert_eq!(cluster.apply(Command::within(project.clone(), change)), Outcome::Done);
+fn change(cluster: &mut Cluster, project: &ProjectName, change: ProjectChange) {
+    assert_eq!(cluster.apply(Command::within(project.clone(), change)), CommandOutcome::Done);
 }
 
 /// Does what the leader does when the script of the current version has declared these services.
-fn load(cluster: &mut Cluster, project: &Project, services: &[(&str, ServiceSpec)]) {
+fn load(cluster: &mut Cluster, project: &ProjectName, services: &[(&str, ServiceSpec)]) {
     let set = cluster.state.script_of(project).and_then(|script| script.current()).expect("it is stored").clone();
     let mut declared =
         Declaration { services: services.iter().map(|(name, spec)| ((*name).into(), spec.clone())).collect(), ..Default::default() };
@@ -36,9 +36,9 @@ fn load(cluster: &mut Cluster, project: &Project, services: &[(&str, ServiceSpec
     cluster.settle();
 }
 
-fn apply(cluster: &mut Cluster, project: &Project, scope: &str, version: Version, services: &[(&str, ServiceSpec)]) {
+fn apply(cluster: &mut Cluster, project: &ProjectName, scope: &str, version: ProjectVersion, services: &[(&str, ServiceSpec)]) {
     let files = [("cluster.js".into(), cluster.index.to_string()), (MODULE.into(), scope.into())].into();
-    change(cluster, project, ProjectChange::Apply(Box::new(Version { files, ..version })));
+    change(cluster, project, ProjectChange::Apply(Box::new(ProjectVersion { files, ..version })));
     load(cluster, project, services);
 }
 
@@ -46,8 +46,11 @@ fn secret(cluster: &Cluster, name: &str) -> Option<Vec<u8>> {
     cluster.state.secrets.iter().flatten().find(|(key, _)| key.name == name).map(|(_, record)| record.sealed.clone())
 }
 
-fn password(value: u8) -> Version {
-    Version { secrets: Some([("s-pw".into(), StackSecret { stack: "s".into(), value: vec![value].into() })].into()), ..Version::default() }
+fn password(value: u8) -> ProjectVersion {
+    ProjectVersion {
+        secrets: Some([("s-pw".into(), StackSecret { stack: "s".into(), value: vec![value].into() })].into()),
+        ..ProjectVersion::default()
+    }
 }
 
 #[test]
@@ -59,7 +62,7 @@ fn other_services_stay_as_they_are_and_come_back_with_a_rollback() {
     let mut cluster = Cluster::new(1);
     apply(&mut cluster, &FIRST, "", password(1), &all("a"));
     change(&mut cluster, &FIRST, ProjectChange::ServicesStop(vec!["db".into()]));
-    let without_secrets = Version { secrets: Some([].into()), ..Version::default() };
+    let without_secrets = ProjectVersion { secrets: Some([].into()), ..ProjectVersion::default() };
     apply(&mut cluster, &FIRST, "only web", without_secrets, &[&all("b")[..], &[("new", spec("b", 1))]].concat());
     assert_eq!(programs(&cluster), ["b", "a"]);
     assert!(cluster.service("db").halt.is_some() && !cluster.state.services.contains_key("new"));
@@ -70,7 +73,7 @@ fn other_services_stay_as_they_are_and_come_back_with_a_rollback() {
     assert_eq!(programs(&cluster), ["b", "a"]);
     assert_eq!(secret(&cluster, "s-pw"), Some(vec![1]));
 
-    apply(&mut cluster, &FIRST, "stay db", Version::default(), &all("d")[..1]);
+    apply(&mut cluster, &FIRST, "stay db", ProjectVersion::default(), &all("d")[..1]);
     assert_eq!(programs(&cluster), ["d", "a"]);
 }
 
@@ -81,9 +84,9 @@ fn an_external_volume_or_network_is_shared_only_with_the_permission_and_never_re
     let mut found = |project: &str, scope: &str, rights| {
         apply(
             &mut cluster,
-            &Project::parse(project).expect("a name"),
+            &ProjectName::parse(project).expect("a name"),
             scope,
-            Version { rights, ..Version::default() },
+            ProjectVersion { rights, ..ProjectVersion::default() },
             &[("web", member.clone())],
         );
         let spec = cluster.service(&format!("{project}/web")).spec();
@@ -92,8 +95,8 @@ fn an_external_volume_or_network_is_shared_only_with_the_permission_and_never_re
     let shared = "network proxy\nvolume media";
     assert_eq!(found("b", shared, None), "b/media proxy");
     assert_eq!(found("c", shared, None), "b/media proxy");
-    assert_eq!(found("d", shared, Rights::parse("projects")), "b/media proxy");
-    assert_eq!(found("a", shared, Some(Rights::default())), "a/media a/proxy");
+    assert_eq!(found("d", shared, Permissions::parse("projects")), "b/media proxy");
+    assert_eq!(found("a", shared, Some(Permissions::default())), "a/media a/proxy");
     assert_eq!(found("a", shared, None), "a/media proxy", "its own volume has its data");
     assert_eq!(found("c", shared, None), "b/media proxy", "a second volume of that name changes nothing");
     assert_eq!(found("e", shared, None), "e/media proxy", "it must not guess between two volumes");
@@ -106,7 +109,7 @@ fn a_run_leaves_its_service_alone_and_takes_its_secrets_with_it() {
     let tasks = cluster.tasks("web");
     let new = ServiceSpec { env_secrets: Some([("PW".into(), "run-1".into())].into()), ..spec("new", 1) };
     let run = || {
-        ProjectChange::Run(Box::new(Run {
+        ProjectChange::Run(Box::new(RunRequest {
             service: "web".into(),
             spec: new.clone(),
             secrets: [("run-1".into(), vec![1].into())].into(),
@@ -117,7 +120,7 @@ fn a_run_leaves_its_service_alone_and_takes_its_secrets_with_it() {
     let single = format!("web~{}", cluster.index);
     cluster.settle();
     assert_eq!((cluster.service(&single).spec().command.concat(), cluster.tasks("web")), ("new".into(), tasks));
-    assert!(matches!(cluster.apply(Command::within(FIRST, run())), Outcome::Refused { .. }), "a run must replace no secret");
-    assert_eq!(cluster.apply(Command::ServiceRemove(single)), Outcome::Done);
+    assert!(matches!(cluster.apply(Command::within(FIRST, run())), CommandOutcome::Refused { .. }), "a run must replace no secret");
+    assert_eq!(cluster.apply(Command::ServiceRemove(single)), CommandOutcome::Done);
     assert!(secret(&cluster, "run-1").is_none());
 }

@@ -6,10 +6,10 @@ use disco_model::{
     command::Command,
     projects::{
         plan_line::PlannedChange,
-        project::Project,
-        script::{Declaration, Hook, Registration, RegistrationKind, ScriptReport},
+        project::ProjectName,
+        script::{Declaration, HookRegistration, RegistrationKind, ScriptHook, ScriptReport},
     },
-    query::{Answer, Op, Principal, Query, Request, UserChange},
+    query::{Answer, Principal, Query, Request, UserChange, WriteOp},
     services::service::{RestartPolicy, ServiceSpec},
 };
 use std::collections::BTreeMap;
@@ -27,7 +27,8 @@ fn declares(services: &[(&str, ServiceSpec)]) -> ScriptReport {
 }
 
 fn registering(mut report: ScriptReport, kinds: &[RegistrationKind]) -> ScriptReport {
-    report.registrations = kinds.iter().cloned().enumerate().map(|(number, kind)| Registration { number: number as u32, kind }).collect();
+    report.registrations =
+        kinds.iter().cloned().enumerate().map(|(number, kind)| HookRegistration { number: number as u32, kind }).collect();
     report
 }
 
@@ -40,19 +41,19 @@ fn load(mut world: World, report: ScriptReport) -> World {
     push(&mut world, "one");
     world.answer(Ok(report));
     world.advance(10);
-    assert_eq!(world.hook(), Some(Hook::Leader));
+    assert_eq!(world.hook(), Some(ScriptHook::Leader));
     world.answer(Ok(ScriptReport::default()));
     world
 }
 
 fn push(world: &mut World, text: &str) {
-    let answer = world.ask(Principal::Admin, Op::Command(Command::ModulesPut(modules(text))));
+    let answer = world.ask(Principal::Admin, WriteOp::Command(Command::ModulesPut(modules(text))));
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
 }
 
 fn fired(world: &World) -> Option<(u32, String)> {
     match world.hook() {
-        Some(Hook::Registered { number, argument }) => Some((number, argument)),
+        Some(ScriptHook::Registered { number, argument }) => Some((number, argument)),
         None => None,
         other => panic!("{other:?}"),
     }
@@ -64,12 +65,12 @@ fn pushed_modules_are_configured_once_and_their_declaration_is_applied() {
     world.advance(5_000);
     assert_eq!(world.hook(), None, "no hook may run before modules are applied");
     push(&mut world, "one");
-    assert_eq!(world.hook(), Some(Hook::Configure));
+    assert_eq!(world.hook(), Some(ScriptHook::Configure));
     world.answer(Ok(declares(&[("web", spec("a", 2))])));
     assert_eq!(world.programs(), ["a", "a"]);
     assert_eq!(world.replica.state().kv["greeting"].value, b"hello");
     world.advance(10);
-    assert_eq!(world.hook(), Some(Hook::Leader), "`leader` follows once the declaration is in the state");
+    assert_eq!(world.hook(), Some(ScriptHook::Leader), "`leader` follows once the declaration is in the state");
     world.answer(Ok(ScriptReport::default()));
     world.advance(120_000);
     assert_eq!(world.hook(), None, "`leader` runs once in each term");
@@ -77,7 +78,7 @@ fn pushed_modules_are_configured_once_and_their_declaration_is_applied() {
     push(&mut world, "two");
     world.answer(Ok(declares(&[("web", spec("a", 2))])));
     world.advance(10);
-    assert_eq!(world.hook(), Some(Hook::Leader), "`leader` also runs once for new modules");
+    assert_eq!(world.hook(), Some(ScriptHook::Leader), "`leader` also runs once for new modules");
     world.answer(Ok(ScriptReport::default()));
     push(&mut world, "two");
     world.answer(Ok(declares(&[("web", spec("a", 2))])));
@@ -88,12 +89,12 @@ fn pushed_modules_are_configured_once_and_their_declaration_is_applied() {
 #[test]
 fn a_manual_change_lasts_until_the_next_apply() {
     let mut world = loaded(declares(&[("web", spec("a", 2))]));
-    world.ask(Principal::Admin, Op::Command(Command::ServiceScale { name: "web".into(), replicas: 4 }));
+    world.ask(Principal::Admin, WriteOp::Command(Command::ServiceScale { name: "web".into(), replicas: 4 }));
     assert_eq!(world.programs().len(), 4);
 
     let mut world = world.restart();
     world.advance(3_000);
-    assert_eq!(world.hook(), Some(Hook::Configure), "`configure` runs again in the new term");
+    assert_eq!(world.hook(), Some(ScriptHook::Configure), "`configure` runs again in the new term");
     world.answer(Ok(declares(&[("web", spec("a", 2))])));
     world.advance(3_000);
     assert_eq!(world.programs().len(), 4);
@@ -125,14 +126,14 @@ fn a_script_that_throws_changes_nothing_and_is_called_again_later() {
     assert_eq!(world.programs(), ["a"]);
     assert_eq!(world.hook(), None);
     world.advance(1_100);
-    assert_eq!(world.hook(), Some(Hook::Configure), "the hook is repeated after the back-off");
+    assert_eq!(world.hook(), Some(ScriptHook::Configure), "the hook is repeated after the back-off");
     world.answer(Ok(declares(&[("web", ServiceSpec::default())])));
     assert!(world.replica.state().script.error.contains("`command`"), "{}", world.replica.state().script.error);
     assert_eq!(world.programs(), ["a"], "no part of a failed run may be applied");
 
-    let answer = world.ask(Principal::Admin, Op::Command(Command::ModulesRollback));
+    let answer = world.ask(Principal::Admin, WriteOp::Command(Command::ModulesRollback));
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
-    assert_eq!(world.hook(), Some(Hook::Configure));
+    assert_eq!(world.hook(), Some(ScriptHook::Configure));
     world.answer(Ok(declares(&[("web", spec("a", 1))])));
     world.advance(10);
     assert_eq!(world.replica.state().script.error, "");
@@ -176,7 +177,7 @@ fn timers_events_and_keys_call_the_registered_functions() {
     assert_eq!(fired(&world), Some((0, "null".into())));
     world.answer(Ok(ScriptReport::default()));
 
-    world.ask(Principal::Admin, Op::Command(Command::KvSet { key: "mode".into(), value: b"a \"b\"".to_vec() }));
+    world.ask(Principal::Admin, WriteOp::Command(Command::KvSet { key: "mode".into(), value: b"a \"b\"".to_vec() }));
     assert_eq!(fired(&world), Some((2, "\"a \\\"b\\\"\"".into())));
     world.answer(Ok(ScriptReport::default()));
     world.set("web", spec("a", 1));
@@ -234,17 +235,17 @@ fn a_stopped_timer_is_not_called_again() {
 fn options_of_the_script_replace_earlier_ones() {
     let mut world = World::new();
     let change = |managers| SettingsChange { managers: Some(managers), max_nodes: Some(9), ..SettingsChange::default() };
-    let answer = world.ask(Principal::Admin, Op::Command(Command::Configure(change(3))));
+    let answer = world.ask(Principal::Admin, WriteOp::Command(Command::Configure(change(3))));
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     let report = |managers| {
         let mut report = declares(&[]);
         report.declared.as_mut().expect("just made").settings = SettingsChange { managers: Some(managers), ..SettingsChange::default() };
         report
     };
-    let ticket = world.send(Request::Plan { project: Project::FIRST, of: modules("one").into() });
+    let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of: modules("one").into() });
     world.answer(Ok(report(5)));
     let Some(Answer::Planned(plan)) = world.answers.remove(&ticket) else { panic!("expected a plan") };
-    let disco_model::query::Plan { changes, .. } = *plan;
+    let disco_model::query::ApplyPlan { changes, .. } = *plan;
     let first = PlannedChange::ClusterChanged { options: vec!["managers".into()], changes: vec!["managers 3 -> 5".into()] };
     assert_eq!(changes.first(), Some(&first));
 
@@ -274,10 +275,10 @@ fn a_plan_names_the_services_whose_user_changes_and_the_files_that_they_name() {
             .any(|note| note.starts_with("an earlier release installed n1, so it runs its tasks") && note.contains("`disco bootstrap`")),
         "{notes:?}"
     );
-    let ticket = world.send(Request::Plan { project: Project::FIRST, of: modules("one").into() });
+    let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of: modules("one").into() });
     world.answer(Ok(report));
     let Some(Answer::Planned(plan)) = world.answers.remove(&ticket) else { panic!("expected a plan") };
-    let disco_model::query::Plan { changes, users, .. } = *plan;
+    let disco_model::query::ApplyPlan { changes, users, .. } = *plan;
     let expected = UserChange {
         service: "web".into(),
         detail: "runs as the node's own user on n1, and as user 70002 after `disco bootstrap`".into(),
@@ -290,8 +291,8 @@ fn a_plan_names_the_services_whose_user_changes_and_the_files_that_they_name() {
 fn a_plan_shows_each_difference_and_changes_nothing() {
     let mut world = loaded(declares(&[("web", spec("a", 2)), ("db", spec("b", 1))]));
     let before = world.replica.state().services.clone();
-    let ticket = world.send(Request::Plan { project: Project::FIRST, of: modules("two").into() });
-    assert_eq!(world.hook(), Some(Hook::Configure));
+    let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of: modules("two").into() });
+    assert_eq!(world.hook(), Some(ScriptHook::Configure));
     let mut changed = spec("a2", 3);
     changed.env.insert("MODE".into(), "x".into());
     (changed.restart.policy, changed.stop_signal) = (RestartPolicy::OnFailure, 2);
@@ -300,7 +301,7 @@ fn a_plan_shows_each_difference_and_changes_nothing() {
     report.declared.as_mut().expect("just made").keys.insert("greeting".into(), "hi".into());
     world.answer(Ok(report));
     let Some(Answer::Planned(plan)) = world.answers.remove(&ticket) else { panic!("expected a plan") };
-    let disco_model::query::Plan { changes, error, .. } = *plan;
+    let disco_model::query::ApplyPlan { changes, error, .. } = *plan;
     assert_eq!(error, "");
     let line = |sign, subject: &str, detail: &str| (sign, subject.to_owned(), detail.to_owned());
     let changes: Vec<_> = changes.iter().map(|change| (change.sign(), change.subject(), change.detail())).collect();
@@ -318,10 +319,10 @@ fn a_plan_shows_each_difference_and_changes_nothing() {
     assert_eq!(changes, expected);
     assert_eq!(world.replica.state().services, before);
 
-    let ticket = world.send(Request::Plan { project: Project::FIRST, of: modules("three").into() });
+    let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of: modules("three").into() });
     world.answer(Err("SyntaxError at cluster.js:1"));
     assert!(matches!(world.answers.remove(&ticket), Some(Answer::Planned(plan)) if plan.error.contains("SyntaxError")));
-    let ticket = world.send(Request::Plan { project: Project::FIRST, of: BTreeMap::new().into() });
+    let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of: BTreeMap::new().into() });
     assert!(matches!(world.answers.remove(&ticket), Some(Answer::Refused { why, .. }) if why.contains("cluster.js")));
 }
 
@@ -331,13 +332,13 @@ fn requests_of_people_do_not_wait_for_a_running_hook() {
     world.advance(600);
     assert_eq!(fired(&world), Some((0, "null".into())));
     world.calls.pop_front().expect("the timer's function was called");
-    let first = world.send(Request::Eval { project: Project::FIRST, expression: "1".into() });
-    let second = world.send(Request::Plan { project: Project::FIRST, of: modules("two").into() });
-    assert_eq!(world.hook(), Some(Hook::Eval { expression: "1".into() }));
+    let first = world.send(Request::Eval { project: ProjectName::FIRST, expression: "1".into() });
+    let second = world.send(Request::Plan { project: ProjectName::FIRST, of: modules("two").into() });
+    assert_eq!(world.hook(), Some(ScriptHook::Eval { expression: "1".into() }));
     assert_eq!(world.calls.len(), 1, "a project answers one question at a time");
     world.answer(Ok(ScriptReport { value: "one".into(), ..ScriptReport::default() }));
     assert!(matches!(world.answers.remove(&first), Some(Answer::Evaluated { value, .. }) if value == "one"));
-    assert_eq!(world.hook(), Some(Hook::Configure));
+    assert_eq!(world.hook(), Some(ScriptHook::Configure));
     world.answer(Ok(declares(&[])));
     assert!(matches!(world.answers.remove(&second), Some(Answer::Planned(_))));
     world.advance(5_000);
@@ -347,8 +348,8 @@ fn requests_of_people_do_not_wait_for_a_running_hook() {
 #[test]
 fn an_expression_is_evaluated() {
     let mut world = loaded(declares(&[]));
-    let ticket = world.send(Request::Eval { project: Project::FIRST, expression: "1+1".into() });
-    assert_eq!(world.hook(), Some(Hook::Eval { expression: "1+1".into() }));
+    let ticket = world.send(Request::Eval { project: ProjectName::FIRST, expression: "1+1".into() });
+    assert_eq!(world.hook(), Some(ScriptHook::Eval { expression: "1+1".into() }));
     world.answer(Ok(ScriptReport { value: "2".into(), ..ScriptReport::default() }));
     assert!(matches!(world.answers.remove(&ticket), Some(Answer::Evaluated { value, .. }) if value == "2"));
 }

@@ -3,19 +3,19 @@
 use crate::support::single_node::{PLAIN, World, spec};
 use disco_model::{
     base::limits::SECRET_BYTES_MAX,
-    cluster::authority::{NextKeys, Stage},
+    cluster::authority::{NextCaKeys, RotationStage},
     command::{Command, ProjectChange},
     io::Input,
     projects::{
-        project::Project,
+        project::ProjectName,
         secret::{BACKUP_KEY, PROVIDER, SecretValue},
     },
-    query::{Answer, Op, Principal, Query, Request, View, Written},
+    query::{Answer, Principal, Query, QueryResult, Request, WriteOp, WriteResult},
     services::{
         container::{ContainerSpec, Image},
         service::ServiceSpec,
         service_record::Rollout,
-        task::{Exit, TaskEvent},
+        task::{ProcessExit, TaskEvent},
     },
 };
 use std::collections::BTreeMap;
@@ -25,22 +25,22 @@ fn with_secret(program: &str) -> ServiceSpec {
     ServiceSpec { env_secrets: Some(BTreeMap::from([("PASSWORD".into(), "db".into())])), ..spec(program, 2) }
 }
 
-fn set_in(world: &mut World, project: &Project, name: &str, value: &str) -> Answer {
+fn set_in(world: &mut World, project: &ProjectName, name: &str, value: &str) -> Answer {
     let (project, name, value) = (project.clone(), name.into(), SecretValue::new(value.into()));
-    world.ask(Principal::Admin, Op::SecretSet { project, name, value })
+    world.ask(Principal::Admin, WriteOp::SecretSet { project, name, value })
 }
 
 fn set(world: &mut World, name: &str, value: &str) {
-    let answer = set_in(world, &Project::FIRST, name, value);
-    assert!(matches!(answer, Answer::Written { result: Written::Done, .. }), "{answer:?}");
+    let answer = set_in(world, &ProjectName::FIRST, name, value);
+    assert!(matches!(answer, Answer::Written { result: WriteResult::Done, .. }), "{answer:?}");
 }
 
-fn change(world: &mut World, project: &Project, change: ProjectChange) -> Answer {
-    world.ask(Principal::Admin, Op::Command(Command::Project { project: project.clone(), change }))
+fn change(world: &mut World, project: &ProjectName, change: ProjectChange) -> Answer {
+    world.ask(Principal::Admin, WriteOp::Command(Command::Project { project: project.clone(), change }))
 }
 
 fn remove(world: &mut World, name: &str) -> Answer {
-    change(world, &Project::FIRST, ProjectChange::SecretRemove(name.into()))
+    change(world, &ProjectName::FIRST, ProjectChange::SecretRemove(name.into()))
 }
 
 /// The secret `db` of each running task.
@@ -76,7 +76,7 @@ fn a_service_waits_for_its_secret_and_a_new_value_replaces_its_tasks() {
     assert_eq!(passwords(&world), [&second, &second]);
     assert_eq!(world.service("web").record.roll, Rollout::Done);
 
-    let View::Secrets(secrets) = world.read(Query::Secrets(Project::FIRST)) else { panic!("the answer must list secrets") };
+    let QueryResult::Secrets(secrets) = world.read(Query::Secrets(ProjectName::FIRST)) else { panic!("the answer must list secrets") };
     assert_eq!((secrets.len(), secrets[0].name.as_str(), &secrets[0].used_by[..]), (1, "db", &["web".to_owned()][..]));
     assert_eq!(refusal(remove(&mut world, "db")), "taken: web still uses the secret `db`: remove it from cluster.js first");
     world.set("web", spec("a", 2));
@@ -84,7 +84,7 @@ fn a_service_waits_for_its_secret_and_a_new_value_replaces_its_tasks() {
     assert!(world.assignment.as_ref().expect("the node has stored its orders").secrets.is_empty(), "no task needs the secret any more");
     for existed in [true, false] {
         let answer = remove(&mut world, "db");
-        assert!(matches!(answer, Answer::Written { result: Written::Existed(was), .. } if was == existed), "{answer:?}");
+        assert!(matches!(answer, Answer::Written { result: WriteResult::Existed(was), .. } if was == existed), "{answer:?}");
     }
     assert_eq!(world.replica.state().secrets, None);
 }
@@ -119,7 +119,7 @@ fn an_isolated_node_starts_its_tasks_with_the_secrets_from_its_disk() {
     let mut isolated = world.without_cluster();
     for number in isolated.running.keys().copied().collect::<Vec<_>>() {
         isolated.running.remove(&number);
-        isolated.input(Input::Task { number, event: TaskEvent::Ended(Exit::Signal(9)) });
+        isolated.input(Input::Task { number, event: TaskEvent::Ended(ProcessExit::Signal(9)) });
     }
     isolated.advance(32_000);
     assert_eq!((isolated.started, passwords(&isolated)), (2, vec![PLAIN; 2]));
@@ -129,9 +129,10 @@ fn an_isolated_node_starts_its_tasks_with_the_secrets_from_its_disk() {
 fn secrets_stay_readable_when_the_certificate_authority_changes() {
     let mut world = World::new();
     set(&mut world, "db", PLAIN);
-    let keys = NextKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8; 32], term: 0 };
-    let steps = [Stage::Introduced, Stage::Certifying, Stage::Showing].map(|from| Op::Command(Command::CaAdvance { from, force: true }));
-    for op in [Op::CaRotate(Box::new(keys))].into_iter().chain(steps) {
+    let keys = NextCaKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8; 32], term: 0 };
+    let steps = [RotationStage::Introduced, RotationStage::Certifying, RotationStage::Showing]
+        .map(|from| WriteOp::Command(Command::CaAdvance { from, force: true }));
+    for op in [WriteOp::CaRotate(Box::new(keys))].into_iter().chain(steps) {
         let answer = world.ask(Principal::Admin, op);
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     }
@@ -145,7 +146,7 @@ fn secrets_stay_readable_when_the_certificate_authority_changes() {
 fn the_order_to_fetch_an_image_contains_the_login_for_its_registry() {
     let mut world = World::new();
     let login = format!("me:{PLAIN}");
-    assert!(refusal(set_in(&mut world, &Project::FIRST, "registry/ghcr.io", PLAIN)).contains("USER:PASSWORD"));
+    assert!(refusal(set_in(&mut world, &ProjectName::FIRST, "registry/ghcr.io", PLAIN)).contains("USER:PASSWORD"));
     set(&mut world, "registry/ghcr.io", &login);
     let image = |name: &str| ServiceSpec {
         container: Some(Box::new(ContainerSpec::new(Image { name: name.into(), digest: None }))),
@@ -157,14 +158,14 @@ fn the_order_to_fetch_an_image_contains_the_login_for_its_registry() {
     let logins: Vec<_> =
         world.logins.iter().map(|(image, login)| (image.as_str(), login.as_ref().and_then(SecretValue::as_login))).collect();
     assert_eq!(logins, [("ghcr.io/me/web:1", Some(("me", PLAIN))), ("postgres:16", None)]);
-    let ticket = world.send(Request::RegistryLogin { project: Project::FIRST, host: "ghcr.io".into() });
+    let ticket = world.send(Request::RegistryLogin { project: ProjectName::FIRST, host: "ghcr.io".into() });
     assert_eq!(world.answers.remove(&ticket), Some(Answer::RegistryLogin(Some(SecretValue::new(login.into())))));
 
     let started = world.started;
     set(&mut world, "registry/ghcr.io", "me:other");
     world.advance(5_000);
     assert_eq!(world.started, started, "a new login restarts no task");
-    assert!(matches!(remove(&mut world, "registry/ghcr.io"), Answer::Written { result: Written::Existed(true), .. }));
+    assert!(matches!(remove(&mut world, "registry/ghcr.io"), Answer::Written { result: WriteResult::Existed(true), .. }));
 }
 
 #[test]
@@ -178,15 +179,15 @@ fn secrets_are_limited_and_removed_with_their_project() {
         ("a", "", "invalid: a secret must have 1 to 131072 bytes, but this one has 0"),
         ("a", &long, "this one has 131073"),
     ] {
-        let refused = refusal(set_in(&mut world, &Project::FIRST, name, value));
+        let refused = refusal(set_in(&mut world, &ProjectName::FIRST, name, value));
         assert!(refused.contains(expected), "{refused}");
     }
     let most = &long[1..];
     let refused =
-        (0..20).map(|n| set_in(&mut world, &Project::FIRST, &format!("s{n}"), most)).find(|a| matches!(a, Answer::Refused { .. }));
+        (0..20).map(|n| set_in(&mut world, &ProjectName::FIRST, &format!("s{n}"), most)).find(|a| matches!(a, Answer::Refused { .. }));
     assert!(refusal(refused.expect("one of them exceeds the limit")).contains("bytes, the most is 2097152; remove some"));
     let before = world.replica.state().secrets.clone();
-    let blog = Project::parse("blog").expect("a valid name");
+    let blog = ProjectName::parse("blog").expect("a valid name");
     set_in(&mut world, &blog, "db", PLAIN);
     assert_ne!(world.replica.state().secrets, before);
     change(&mut world, &blog, ProjectChange::Remove);
@@ -200,13 +201,13 @@ fn a_script_gets_only_the_secrets_of_its_own_project_and_no_client_gets_any() {
     set(&mut world, BACKUP_KEY, PLAIN);
     set(&mut world, PROVIDER, PLAIN);
     let term = world.term();
-    let script = |project| Principal::Script { term, project: Project::parse(project).expect("the name is valid") };
+    let script = |project| Principal::Script { term, project: ProjectName::parse(project).expect("the name is valid") };
     let mut ask = |principal, name: &str| world.request(principal, Request::ScriptSecret(name.into()));
     assert_eq!(ask(script("/"), "token"), Answer::ScriptSecret(Some(SecretValue::new(PLAIN.into()))));
     for (project, name) in [("blog", "token"), ("blog", "/token"), ("/", BACKUP_KEY), ("/", PROVIDER)] {
         assert_eq!(ask(script(project), name), Answer::ScriptSecret(None), "{project} {name}");
     }
-    for client in [Principal::Admin, Principal::Deploy(Project::FIRST, None), Principal::Reader] {
+    for client in [Principal::Admin, Principal::Deploy(ProjectName::FIRST, None), Principal::Reader] {
         assert!(matches!(ask(client, "token"), Answer::Refused { code: "denied", .. }));
     }
 }

@@ -1,7 +1,7 @@
 //! Tests that one apply is one version: what its plan shows, when it takes effect, and what a rollback brings back.
 
 use crate::support::single_node::{PLAIN, World, spec};
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::{
         codec,
@@ -10,12 +10,12 @@ use disco_model::{
     },
     command::{Command, ProjectChange, Proposal},
     projects::{
-        project::Project,
-        script::{Declaration, Hook, ModuleSet, ScriptReport},
+        project::ProjectName,
+        script::{Declaration, ModuleSet, ScriptHook, ScriptReport},
         secret::SecretValue,
-        version::{Draft, PlanOf, StackSecret, Standing},
+        version::{PlanSubject, StackSecret, VersionDraft, VersionStatus},
     },
-    query::{Answer, Op, Plan, Principal, Query, Request, View},
+    query::{Answer, ApplyPlan, Principal, Query, QueryResult, Request, WriteOp},
     services::{
         container::{ContainerSpec, Image, Mount, MountSource},
         service::{PortSpec, ServiceSpec},
@@ -30,9 +30,9 @@ fn value(text: &str) -> SecretValue {
 }
 
 /// A version of the stack `shop` with these secrets.
-fn draft(script: &str, secrets: &[(&str, &str)]) -> Draft {
+fn draft(script: &str, secrets: &[(&str, &str)]) -> VersionDraft {
     let secrets = secrets.iter().map(|(name, text)| (name.to_string(), StackSecret { stack: "shop".into(), value: value(text) })).collect();
-    Draft { files: [("cluster.js".into(), script.into())].into(), secrets, ..Draft::default() }
+    VersionDraft { files: [("cluster.js".into(), script.into())].into(), secrets, ..VersionDraft::default() }
 }
 
 fn web(program: &str) -> Services {
@@ -46,37 +46,37 @@ fn report(services: Services) -> ScriptReport {
     }
 }
 
-fn write(world: &mut World, op: Op) {
+fn write(world: &mut World, op: WriteOp) {
     let answer = world.ask(Principal::Admin, op);
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
 }
 
-fn store(world: &mut World, draft: Draft) {
-    write(world, Op::Apply { project: Project::FIRST, draft: Box::new(draft) });
+fn store(world: &mut World, draft: VersionDraft) {
+    write(world, WriteOp::Apply { project: ProjectName::FIRST, draft: Box::new(draft) });
 }
 
 fn configure(world: &mut World, services: Services) {
-    assert_eq!(world.hook(), Some(Hook::Configure));
+    assert_eq!(world.hook(), Some(ScriptHook::Configure));
     world.answer(Ok(report(services)));
     for _ in 0..5 {
         world.advance(2_000);
-        if world.hook() == Some(Hook::Leader) {
+        if world.hook() == Some(ScriptHook::Leader) {
             world.answer(Ok(ScriptReport::default()));
         }
     }
 }
 
-fn apply(world: &mut World, draft: Draft, services: Services) {
+fn apply(world: &mut World, draft: VersionDraft, services: Services) {
     store(world, draft);
     configure(world, services);
 }
 
 fn return_to(world: &mut World, number: u32) {
-    write(world, Op::Command(Command::Project { project: Project::FIRST, change: ProjectChange::ReturnTo(number) }));
+    write(world, WriteOp::Command(Command::Project { project: ProjectName::FIRST, change: ProjectChange::ReturnTo(number) }));
 }
 
-fn plan(world: &mut World, of: PlanOf, services: Services) -> Plan {
-    let ticket = world.send(Request::Plan { project: Project::FIRST, of });
+fn plan(world: &mut World, of: PlanSubject, services: Services) -> ApplyPlan {
+    let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of });
     world.answer(Ok(report(services)));
     match world.answers.remove(&ticket) {
         Some(Answer::Planned(plan)) => *plan,
@@ -84,7 +84,7 @@ fn plan(world: &mut World, of: PlanOf, services: Services) -> Plan {
     }
 }
 
-fn lines(plan: &Plan) -> Vec<String> {
+fn lines(plan: &ApplyPlan) -> Vec<String> {
     plan.changes.iter().map(|change| format!("{} {}  {}", change.sign(), change.subject(), change.detail())).collect()
 }
 
@@ -94,8 +94,8 @@ fn running(world: &World) -> Vec<String> {
     world.running.iter().map(|(number, order)| format!("{} {}", order.spec.command[0], key(number))).collect()
 }
 
-fn history(world: &mut World) -> Vec<(u32, Standing)> {
-    let View::History(versions) = world.read(Query::History(Project::FIRST)) else { panic!("expected the history") };
+fn history(world: &mut World) -> Vec<(u32, VersionStatus)> {
+    let QueryResult::History(versions) = world.read(Query::History(ProjectName::FIRST)) else { panic!("expected the history") };
     versions.iter().map(|version| (version.number, version.standing)).collect()
 }
 
@@ -111,7 +111,7 @@ fn secrets_take_effect_with_the_declaration_or_not_at_all() {
     world.answer(Err("SyntaxError"));
     world.advance(500);
     assert_eq!((running(&world), world.started), (vec!["a 1".into()], 1));
-    assert_eq!(history(&mut world), [(1, Standing::InForce), (2, Standing::Failed)]);
+    assert_eq!(history(&mut world), [(1, VersionStatus::InForce), (2, VersionStatus::Failed)]);
 
     store(&mut world, draft("b", &[("shop-KEY", "3")]));
     let secrets = world.secrets.clone();
@@ -122,7 +122,7 @@ fn secrets_take_effect_with_the_declaration_or_not_at_all() {
     configure(&mut world, web("b"));
     assert_eq!((running(&world), world.started), (vec!["b 3".into()], 1), "the next leader completes it, with one restart");
 
-    write(&mut world, Op::Command(Command::ModulesRollback));
+    write(&mut world, WriteOp::Command(Command::ModulesRollback));
     assert_eq!(world.calls[0].1.modules.files["cluster.js"], "a", "a rollback skips what never was in force");
     configure(&mut world, web("a"));
     assert_eq!(running(&world), ["a 1"]);
@@ -170,9 +170,9 @@ fn only_a_difference_makes_a_version_and_a_rollback_has_its_images() {
     let with = |byte: u8| {
         let digest = Digest::new([byte; 32]);
         let container = Some(ContainerSpec::new(Image { name: "./app".into(), digest: Some(digest) }).into());
-        let draft = Draft { images: [("./app".into(), digest)].into(), ..draft("a", &[]) };
+        let draft = VersionDraft { images: [("./app".into(), digest)].into(), ..draft("a", &[]) };
         (
-            Op::Command(Command::ImageSet { name: "./app".into(), digest, bytes: 1, architectures: None }),
+            WriteOp::Command(Command::ImageSet { name: "./app".into(), digest, bytes: 1, architectures: None }),
             draft,
             vec![("web".into(), ServiceSpec { container, ..spec("a", 0) })],
         )
@@ -184,17 +184,17 @@ fn only_a_difference_makes_a_version_and_a_rollback_has_its_images() {
     }
     assert_eq!(history(&mut world).len(), 4);
     assert_eq!(world.replica.state().images_of_managers().len(), 4, "the managers keep the image of each version");
-    let late = world.ask(Principal::Admin, Op::Apply { project: Project::FIRST, draft: Box::new(with(9).1) });
+    let late = world.ask(Principal::Admin, WriteOp::Apply { project: ProjectName::FIRST, draft: Box::new(with(9).1) });
     assert!(matches!(late, Answer::Refused { code: "stale", .. }), "{late:?}");
     return_to(&mut world, 1);
     assert_eq!(world.calls[0].1.images.pinned["./app"], Digest::new([1; 32]));
 
     // An earlier `disco` sends only the modules, and means the newest image.
-    write(&mut world, Op::Command(Command::ModulesPut(draft("a", &[]).files)));
+    write(&mut world, WriteOp::Command(Command::ModulesPut(draft("a", &[]).files)));
     assert_eq!(world.calls[0].1.images.pinned, [].into());
     configure(&mut world, vec![]);
-    write(&mut world, Op::Command(Command::ImageRemove("./app".into())));
-    let warnings = plan(&mut world, PlanOf::Rollback(Some(1)), with(1).2).warnings;
+    write(&mut world, WriteOp::Command(Command::ImageRemove("./app".into())));
+    let warnings = plan(&mut world, PlanSubject::Rollback(Some(1)), with(1).2).warnings;
     assert!(warnings[0].contains("no longer has the image ./app"), "{warnings:?}");
 }
 
@@ -202,24 +202,24 @@ fn only_a_difference_makes_a_version_and_a_rollback_has_its_images() {
 fn a_rollback_leaves_a_secret_that_was_set_by_hand() {
     let mut world = World::new();
     apply(&mut world, draft("a", &[("shop-KEY", "1")]), web("a"));
-    let planned = plan(&mut world, PlanOf::Draft(draft("a", &[("shop-KEY", "2")])), web("a"));
+    let planned = plan(&mut world, PlanSubject::Draft(draft("a", &[("shop-KEY", "2")])), web("a"));
     assert_eq!(lines(&planned), ["~ secrets of shop  another value: shop-KEY; restarts shop-web"]);
     apply(&mut world, draft("a", &[("shop-KEY", "2")]), web("a"));
     assert_eq!(running(&world), ["a 2"]);
-    write(&mut world, Op::SecretSet { project: Project::FIRST, name: "shop-KEY".into(), value: value("by hand") });
-    let planned = plan(&mut world, PlanOf::Rollback(None), web("a"));
+    write(&mut world, WriteOp::SecretSet { project: ProjectName::FIRST, name: "shop-KEY".into(), value: value("by hand") });
+    let planned = plan(&mut world, PlanSubject::Rollback(None), web("a"));
     assert_eq!((lines(&planned), planned.warnings), (vec![], vec!["the secret `shop-KEY` keeps the value from `disco secret set`".into()]));
     return_to(&mut world, 1);
     configure(&mut world, web("a"));
     assert_eq!(running(&world), ["a by hand"]);
-    let planned = plan(&mut world, PlanOf::Draft(draft("a", &[("shop-KEY", "1")])), web("a"));
+    let planned = plan(&mut world, PlanSubject::Draft(draft("a", &[("shop-KEY", "1")])), web("a"));
     assert!(lines(&planned)[0].contains("this undoes `disco secret set` of shop-KEY"), "{planned:?}");
 }
 
 #[test]
 fn the_secrets_of_a_stack_go_when_it_and_its_volumes_are_gone() {
     let mut world = World::new();
-    write(&mut world, Op::SecretSet { project: Project::FIRST, name: "mine".into(), value: value("") });
+    write(&mut world, WriteOp::SecretSet { project: ProjectName::FIRST, name: "mine".into(), value: value("") });
     let mut services = web("a");
     let mounts = vec![Mount::new(MountSource::Volume("data".into()), "/data".into(), false)];
     let container = ContainerSpec { mounts, ..ContainerSpec::new(Image { name: "db".into(), digest: None }) };
@@ -229,14 +229,14 @@ fn the_secrets_of_a_stack_go_when_it_and_its_volumes_are_gone() {
     assert_eq!(secrets(&world), ["mine", "shop-KEY"]);
     apply(&mut world, draft("nothing", &[]), vec![]);
     assert_eq!(secrets(&world), ["mine", "shop-KEY"], "the data needs its password");
-    let View::Secrets(listed) = world.read(Query::Secrets(Project::FIRST)) else { panic!("expected the secrets") };
+    let QueryResult::Secrets(listed) = world.read(Query::Secrets(ProjectName::FIRST)) else { panic!("expected the secrets") };
     assert_eq!(listed[1].used_by, ["volume:data"]);
     let number = world.replica.state().volume("data").expect("the volume stays").number;
-    write(&mut world, Op::Command(Command::Volume(VolumeChange::Remove { name: "data".into(), used: false })));
+    write(&mut world, WriteOp::Command(Command::Volume(VolumeChange::Remove { name: "data".into(), used: false })));
     assert_eq!(secrets(&world), ["mine", "shop-KEY"], "the data can still be taken back");
-    let planned = plan(&mut world, PlanOf::Rollback(None), services);
+    let planned = plan(&mut world, PlanSubject::Rollback(None), services);
     assert!(lines(&planned)[0].contains("new, empty volume `data`; its earlier data was removed"), "{planned:?}");
-    write(&mut world, Op::Command(Command::Volume(VolumeChange::Delete { number, early: true })));
+    write(&mut world, WriteOp::Command(Command::Volume(VolumeChange::Delete { number, early: true })));
     world.advance(5_000);
     assert_eq!(secrets(&world), ["mine"]);
 }
@@ -248,7 +248,7 @@ fn a_plan_names_what_crosses_a_border() {
     let ports = [80, 5000, 5001, 5002].map(|port| PortSpec { port, public: Some(port), udp: port > 80, at: None, scope: None }).to_vec();
     let links = Some([("db".into(), "dbb".into()), ("mail".into(), "other/mail".into())].into());
     let service = ServiceSpec { container: Some(container.into()), ports, links, ..web("a").remove(0).1 };
-    let planned = plan(&mut World::new(), PlanOf::Draft(draft("a", &[])), vec![("web".into(), service)]);
+    let planned = plan(&mut World::new(), PlanSubject::Draft(draft("a", &[])), vec![("web".into(), service)]);
     let notes = "it is privileged; it writes to the node's /etc; it opens port 80, ports 5000-5002/udp; \
                  it links to another project's other/mail; it reads the secret `shop-KEY`; it waits";
     assert!(lines(&planned)[0].contains(notes), "{:?}", lines(&planned));
@@ -268,8 +268,8 @@ fn a_plan_refuses_what_the_state_refuses_with_the_same_words() {
         (draft("a", &heavy), web("a"), "secrets would take"),
     ] {
         let mut world = World::new();
-        write(&mut world, Op::SecretSet { project: Project::FIRST, name: "mine".into(), value: value(&large) });
-        let error = plan(&mut world, PlanOf::Draft(draft.clone()), services.clone()).error;
+        write(&mut world, WriteOp::SecretSet { project: ProjectName::FIRST, name: "mine".into(), value: value(&large) });
+        let error = plan(&mut world, PlanSubject::Draft(draft.clone()), services.clone()).error;
         assert!(error.contains(words), "{error}");
         apply(&mut world, draft, services);
         let state = world.replica.state();
@@ -294,7 +294,7 @@ fn ten_times_an_ordinary_home_fits_once_the_upgrade_is_finished() {
     // A member with the last release refuses the 129th service, so this one must, too.
     before.kinds_allowed = Some(7);
     let set = |n| proposal(Command::ServiceSet { name: format!("s{n}"), spec: Box::new(spec("a", 0)) });
-    assert_eq!((0..200).filter(|n| before.apply(100 + n, 1, set(*n)).1 == Outcome::Done).count(), 128);
+    assert_eq!((0..200).filter(|n| before.apply(100 + n, 1, set(*n)).1 == CommandOutcome::Done).count(), 128);
 }
 
 fn proposal(command: Command) -> Proposal {

@@ -3,9 +3,9 @@
 use crate::support::cluster::{Cluster, spec};
 use disco_model::{
     base::ids::NodeId,
-    projects::permissions::Rights,
+    projects::permissions::Permissions,
     services::{
-        docker::{ContainerSeen, DockerSeen, DockerTarget, Presence},
+        docker::{ContainerObservation, ContainerPresence, DockerObservation, DockerTarget},
         service::ServiceSpec,
     },
 };
@@ -16,9 +16,10 @@ fn in_docker(node: Option<&str>) -> ServiceSpec {
 }
 
 /// Returns whether the report has made a log entry.
-fn sees(cluster: &mut Cluster, node: u64, name: &str, presence: Presence) -> bool {
-    let container = ContainerSeen { presence, ports: (presence == Presence::Running).then_some(5432).into_iter().collect() };
-    let seen = DockerSeen { socket: "/run/docker.sock".into(), trouble: None, containers: [(name.into(), container)].into() };
+fn sees(cluster: &mut Cluster, node: u64, name: &str, presence: ContainerPresence) -> bool {
+    let container =
+        ContainerObservation { presence, ports: (presence == ContainerPresence::Running).then_some(5432).into_iter().collect() };
+    let seen = DockerObservation { socket: "/run/docker.sock".into(), trouble: None, containers: [(name.into(), container)].into() };
     cluster.state.docker_change(NodeId(node), Some(&seen)).map(|command| cluster.apply(command)).is_some()
 }
 
@@ -29,18 +30,18 @@ fn leads_to(cluster: &Cluster) -> Option<u64> {
 #[test]
 fn a_link_waits_for_all_dockers_and_never_guesses_between_two_containers() {
     let mut cluster = Cluster::new(3);
-    assert!(sees(&mut cluster, 1, "other", Presence::Running) && sees(&mut cluster, 2, "other", Presence::Running));
-    assert!(!sees(&mut cluster, 1, "other", Presence::Stopped), "no service names this container");
+    assert!(sees(&mut cluster, 1, "other", ContainerPresence::Running) && sees(&mut cluster, 2, "other", ContainerPresence::Running));
+    assert!(!sees(&mut cluster, 1, "other", ContainerPresence::Stopped), "no service names this container");
     cluster.set("db", in_docker(None));
-    sees(&mut cluster, 1, "pg", Presence::Running);
+    sees(&mut cluster, 1, "pg", ContainerPresence::Running);
     assert_eq!(leads_to(&cluster), None, "n2 may have one, too");
-    sees(&mut cluster, 2, "pg", Presence::Absent);
-    sees(&mut cluster, 3, "other", Presence::Running);
-    assert!(!sees(&mut cluster, 1, "other", Presence::Running), "a daemon that has just started has not looked yet");
+    sees(&mut cluster, 2, "pg", ContainerPresence::Absent);
+    sees(&mut cluster, 3, "other", ContainerPresence::Running);
+    assert!(!sees(&mut cluster, 1, "other", ContainerPresence::Running), "a daemon that has just started has not looked yet");
     assert_eq!((leads_to(&cluster), cluster.state.docker_problems().count()), (Some(1), 0));
-    sees(&mut cluster, 1, "pg", Presence::Stopped);
+    sees(&mut cluster, 1, "pg", ContainerPresence::Stopped);
     assert_eq!((leads_to(&cluster), cluster.state.docker_problems().count()), (Some(1), 1));
-    sees(&mut cluster, 2, "pg", Presence::Running);
+    sees(&mut cluster, 2, "pg", ContainerPresence::Running);
     cluster.mark_lost(1);
     assert_eq!((leads_to(&cluster), cluster.state.docker_problems().count()), (None, 1));
     cluster.set("db", in_docker(Some("n2")));
@@ -50,6 +51,6 @@ fn a_link_waits_for_all_dockers_and_never_guesses_between_two_containers() {
 #[test]
 fn a_container_needs_kind_8_and_a_permission() {
     assert_eq!(in_docker(None).kind(), 8);
-    let refusal = Rights::default().check_service("db", &in_docker(None), None).expect_err("containers belong to no project");
+    let refusal = Permissions::default().check_service("db", &in_docker(None), None).expect_err("containers belong to no project");
     assert!(refusal.to_string().contains("leads to Docker's container pg"), "{refusal}");
 }

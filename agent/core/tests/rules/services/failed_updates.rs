@@ -4,14 +4,14 @@ use crate::{
     support::cluster::{Cluster, container, copy},
     volumes::placement::with,
 };
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     command::Command,
-    projects::{change::ProjectChange, project::Project, script::Declaration, version::Version},
+    projects::{change::ProjectChange, project::ProjectName, script::Declaration, version::ProjectVersion},
     services::{
         service::{Replicas, ServiceSpec},
         service_record::Rollout,
-        task::{TaskSeen, TaskState},
+        task::{TaskReport, TaskState},
     },
     volumes::volume::VolumeChange,
 };
@@ -30,14 +30,14 @@ impl Site {
 
     fn change(&mut self, change: ProjectChange) {
         self.cluster.advance(1_000);
-        assert_eq!(self.cluster.apply(Command::within(Project::FIRST, change)), Outcome::Done);
+        assert_eq!(self.cluster.apply(Command::within(ProjectName::FIRST, change)), CommandOutcome::Done);
     }
 
     fn begin(&mut self, services: &[(&str, &ServiceSpec)]) {
         let services = services.iter().map(|(name, spec)| ((*name).to_owned(), (*spec).clone())).collect();
         self.versions.push(Declaration { services, ..Declaration::default() });
         let files = BTreeMap::from([("cluster.js".into(), self.versions.len().to_string())]);
-        self.change(ProjectChange::Apply(Box::new(Version { files, ..Version::default() })));
+        self.change(ProjectChange::Apply(Box::new(ProjectVersion { files, ..ProjectVersion::default() })));
         self.step();
     }
 
@@ -60,7 +60,8 @@ impl Site {
         self.cluster.advance(10);
         for task in self.cluster.state.tasks.values().cloned().collect::<Vec<_>>() {
             let Some(next) = self.cluster.state.next_image(&task) else { continue };
-            self.cluster.apply(Command::TaskSeen { node: task.node, tasks: vec![TaskSeen { ready_for: Some(next.version), ..task.seen }] });
+            self.cluster
+                .apply(Command::TaskSeen { node: task.node, tasks: vec![TaskReport { ready_for: Some(next.version), ..task.seen }] });
         }
         self.cluster.plan();
     }
@@ -100,9 +101,9 @@ impl Site {
             .unwrap();
         let node = state.volume(volume).expect("it exists").node;
         let from_copy = VolumeChange::FromCopy { name: volume.into(), node, repository, import: 7, at_ms: Some(at_ms) };
-        assert_eq!(self.cluster.apply(Command::Volume(from_copy)), Outcome::Done);
+        assert_eq!(self.cluster.apply(Command::Volume(from_copy)), CommandOutcome::Done);
         let new = self.cluster.state.given_up_volumes().find(|new| new.import.is_some()).expect("it arrives").record.number;
-        assert_eq!(self.cluster.apply(Command::Volume(VolumeChange::Filled(new))), Outcome::Done);
+        assert_eq!(self.cluster.apply(Command::Volume(VolumeChange::Filled(new))), CommandOutcome::Done);
     }
 }
 
@@ -215,7 +216,7 @@ fn a_healthy_service_keeps_the_new_image_that_has_run_on_its_volume() {
             (
                 "web",
                 &ServiceSpec {
-                    after: Some([(name.into(), disco_model::services::health::Milestone::Healthy)].into()),
+                    after: Some([(name.into(), disco_model::services::health::WaitCondition::Healthy)].into()),
                     ..container("broken", 1)
                 },
             ),
@@ -271,7 +272,7 @@ fn a_wrong_secret_is_taken_back_and_a_retry_starts_first() {
 #[test]
 fn a_long_start_period_extends_the_deadline() {
     let mut cluster = Cluster::new(1);
-    let health = disco_model::services::health::Health { grace_ms: Some(1_800_000), ..Default::default() };
+    let health = disco_model::services::health::HealthSpec { grace_ms: Some(1_800_000), ..Default::default() };
     cluster.set("db", ServiceSpec { health: Some(health), ..container("a", 1) });
     for (ms, has_stopped) in [(0, false), (1_700_000, false), (200_000, true)] {
         cluster.advance(ms);

@@ -1,15 +1,15 @@
 //! What a container passes on to its successor: its own files at a restart, the files of new volumes at an update, and its host name.
 
 use crate::{support::cluster::Cluster, volumes::placement::with};
-use disco_core::logic::{plan, state::Outcome};
+use disco_core::logic::{plan, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     command::Command,
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     services::{
         container::ImageVolumes,
         service::{Replicas, ServiceSpec},
-        task::{HandOver, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
+        task::{HandOver, TaskNumber, TaskOrder, TaskRecord, TaskReport, TaskState},
     },
     volumes::image_volumes,
 };
@@ -33,7 +33,7 @@ pub fn running(spec: ServiceSpec) -> Cluster {
 /// Lets the node of the task say that it has the image of the next version.
 pub fn fetch_next(cluster: &mut Cluster, task: &TaskRecord) {
     let ready_for = Some(cluster.service(&task.service).version);
-    cluster.apply(Command::TaskSeen { node: task.node, tasks: vec![TaskSeen { ready_for, ..task.seen.clone() }] });
+    cluster.apply(Command::TaskSeen { node: task.node, tasks: vec![TaskReport { ready_for, ..task.seen.clone() }] });
 }
 
 /// A service whose image has the `VOLUME` /data.
@@ -46,7 +46,7 @@ fn with_image_volume(program: &str, copies: u32) -> ServiceSpec {
 
 fn planned(cluster: &Cluster, spec: ServiceSpec) -> String {
     let declaration = Declaration { services: [("web".into(), spec)].into(), ..Declaration::default() };
-    plan::changes(&cluster.state, &Project::FIRST, &declaration, &Default::default(), false)
+    plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false)
         .into_iter()
         .map(|change| change.detail())
         .collect()
@@ -86,7 +86,7 @@ fn files_reach_the_successor_of_a_successor_that_never_ran() {
         cluster.plan();
         cluster.apply(Command::TaskSeen {
             node: old.node,
-            tasks: vec![TaskSeen { state: TaskState::Exited, ..TaskSeen::pending(old.number) }],
+            tasks: vec![TaskReport { state: TaskState::Exited, ..TaskReport::pending(old.number) }],
         });
         cluster.plan();
         line.insert(0, (old.number, HandOver::All));
@@ -155,7 +155,7 @@ fn the_files_of_a_running_task_move_into_the_new_volume_of_its_image() {
 fn no_rollback_leads_to_a_version_without_the_new_volume() {
     let mut cluster = running(with("a", &[]));
     cluster.set("web", with_image_volume("broken", 1));
-    assert!(matches!(cluster.apply(Command::ServiceRollback("web".into())), Outcome::Refused { .. }));
+    assert!(matches!(cluster.apply(Command::ServiceRollback("web".into())), CommandOutcome::Refused { .. }));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeState,
-    services::task::{TaskNumber, TaskRecord, TaskSeen, TaskState},
+    services::task::{TaskNumber, TaskRecord, TaskReport, TaskState},
 };
 
 #[test]
@@ -25,7 +25,7 @@ fn the_three_definitions_of_healthy_differ_for_lost_nodes_and_paused_tasks() {
     ];
     for (state, node, expected) in cases {
         let number = TaskNumber(1);
-        let seen = TaskSeen { state, ..TaskSeen::pending(number) };
+        let seen = TaskReport { state, ..TaskReport::pending(number) };
         let service = String::from("web");
         let task = TaskRecord {
             number,

@@ -1,7 +1,7 @@
 //! Tests the rules for images that users push: how names are normalized, which images the managers keep, and which nodes have an image.
 
 use crate::support::cluster::Cluster;
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::{
         digest::Digest,
@@ -12,19 +12,19 @@ use disco_model::{
     command::Command,
     projects::script::Declaration,
     services::{
-        container::{ContainerSpec, Image, LocalFiles, Mount, MountSource, Packed},
+        container::{ContainerSpec, Image, LocalFiles, Mount, MountSource, PackedContent},
         image::full_name,
         service::{Replicas, ServiceSpec},
         task::TaskState,
     },
-    volumes::local_files::{FileList, Found, LIST},
+    volumes::local_files::{FileList, LIST, LocalPathContent},
 };
 use std::collections::BTreeMap;
 
 const OLD: Digest = Digest::new([1; 32]);
 const NEW: Digest = Digest::new([2; 32]);
 
-fn push(cluster: &mut Cluster, name: &str, digest: Digest) -> Outcome {
+fn push(cluster: &mut Cluster, name: &str, digest: Digest) -> CommandOutcome {
     cluster.apply(Command::ImageSet { name: name.into(), digest, bytes: 1 << 20, architectures: None })
 }
 
@@ -59,7 +59,7 @@ fn a_name_has_a_tag_and_no_part_that_docker_adds() {
 #[test]
 fn an_image_stays_on_the_managers_as_long_as_a_service_may_need_it() {
     let mut cluster = Cluster::new(1);
-    assert_eq!(push(&mut cluster, "app:latest", OLD), Outcome::Done);
+    assert_eq!(push(&mut cluster, "app:latest", OLD), CommandOutcome::Done);
     cluster.set("web", with_image("app", OLD));
     cluster.set("other", with_image("nginx:1", Digest::new([9; 32])));
     cluster.settle();
@@ -76,8 +76,8 @@ fn an_image_stays_on_the_managers_as_long_as_a_service_may_need_it() {
     assert_eq!(crate::codes::refusal(refused), ("in_use", expected.into()));
     cluster.apply(Command::ServiceRemove("web".into()));
     assert_eq!(kept(&cluster), [NEW]);
-    assert_eq!(cluster.apply(Command::ImageRemove("app:latest".into())), Outcome::Existed(true));
-    assert_eq!(cluster.apply(Command::ImageRemove("app:latest".into())), Outcome::Existed(false));
+    assert_eq!(cluster.apply(Command::ImageRemove("app:latest".into())), CommandOutcome::Existed(true));
+    assert_eq!(cluster.apply(Command::ImageRemove("app:latest".into())), CommandOutcome::Existed(false));
     assert_eq!((kept(&cluster), &cluster.state.images), (vec![], &None));
 }
 
@@ -92,9 +92,9 @@ fn with_mount(files: LocalFiles, read_only: bool) -> ServiceSpec {
 #[test]
 fn files_from_beside_the_script_stay_as_long_as_kept_modules_or_services_name_them() {
     let mut cluster = Cluster::new(1);
-    let packed = |image: Digest| Packed { image, layer: Digest::new([7; 32]) };
+    let packed = |image: Digest| PackedContent { image, layer: Digest::new([7; 32]) };
     let modules = |image: Option<Digest>| {
-        let found = |image| ("./site".to_owned(), Found::Folder(Some(packed(image))));
+        let found = |image| ("./site".to_owned(), LocalPathContent::Folder(Some(packed(image))));
         let list = FileList { found: image.into_iter().map(found).collect(), ..FileList::default() }.text();
         Command::ModulesPut(BTreeMap::from([("cluster.js".into(), String::new()), (LIST.into(), list)]))
     };
@@ -120,13 +120,13 @@ fn files_from_beside_the_script_stay_as_long_as_kept_modules_or_services_name_th
 fn a_changed_folder_does_not_change_a_service_that_an_earlier_release_has_declared() {
     let mut cluster = Cluster::new(1);
     let declared = |content: Option<Digest>| {
-        let packed = content.map(|image| Packed { image, layer: image });
+        let packed = content.map(|image| PackedContent { image, layer: image });
         let files = LocalFiles { packed, volume: Some("data".into()), ..LocalFiles::new("./data".into()) };
         Declaration { services: BTreeMap::from([("db".into(), with_mount(files, false))]), ..Declaration::default() }
     };
     let keep = |cluster: &Cluster, content: Option<Digest>| {
         let mut declaration = declared(content);
-        cluster.state.complete(&disco_model::projects::project::Project::FIRST, &mut declaration, false);
+        cluster.state.complete(&disco_model::projects::project::ProjectName::FIRST, &mut declaration, false);
         declaration
     };
     cluster.set("db", declared(Some(OLD)).services.remove("db").expect("it is there"));
@@ -142,13 +142,13 @@ fn a_changed_folder_does_not_change_a_service_that_an_earlier_release_has_declar
 fn pushed_images_are_limited_and_have_full_names() {
     let mut cluster = Cluster::new(1);
     for name in ["app", "docker.io/app:1", "a\nb:1", &format!("{}:1", "a".repeat(600))] {
-        assert!(matches!(push(&mut cluster, name, OLD), Outcome::Refused { code: "invalid", .. }), "{name}");
+        assert!(matches!(push(&mut cluster, name, OLD), CommandOutcome::Refused { code: "invalid", .. }), "{name}");
     }
     for number in 0..IMAGES_PUSHED_MAX {
-        assert_eq!(push(&mut cluster, &format!("app:{number}"), OLD), Outcome::Done);
+        assert_eq!(push(&mut cluster, &format!("app:{number}"), OLD), CommandOutcome::Done);
     }
-    assert!(matches!(push(&mut cluster, "app:more", OLD), Outcome::Refused { code: "limit", .. }));
-    assert_eq!(push(&mut cluster, "app:0", NEW), Outcome::Done, "a known name may get a newer image");
+    assert!(matches!(push(&mut cluster, "app:more", OLD), CommandOutcome::Refused { code: "limit", .. }));
+    assert_eq!(push(&mut cluster, "app:0", NEW), CommandOutcome::Done, "a known name may get a newer image");
 }
 
 #[test]

@@ -1,14 +1,14 @@
 //! Tests `update.before`.
 
 use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     command::Command,
     services::{
-        health::Milestone,
+        health::WaitCondition,
         service::ServiceSpec,
         service_record::Rollout,
-        task::{Exit, TaskState},
+        task::{ProcessExit, TaskState},
     },
 };
 
@@ -30,7 +30,7 @@ fn job_ends(cluster: &mut Cluster, code: i32) {
     cluster.report_change(cluster.newest(JOB).number, |seen| {
         (seen.state, seen.error) =
             if code == 0 { (TaskState::Exited, String::new()) } else { (TaskState::Failed, format!("exit code {code}")) };
-        seen.exit = Some(Exit::Code(code));
+        seen.exit = Some(ProcessExit::Code(code));
     });
     // `settle` would report a wanted task as running again.
     cluster.plan();
@@ -50,7 +50,7 @@ fn migrating(next: ServiceSpec) -> Cluster {
 }
 
 fn after(cluster: &mut Cluster, command: Command) -> String {
-    assert_eq!(cluster.apply(command), Outcome::Done);
+    assert_eq!(cluster.apply(command), CommandOutcome::Done);
     cluster.settle();
     programs(cluster)
 }
@@ -141,7 +141,8 @@ fn it_ends_by_hand_but_outlives_its_service() {
 #[test]
 fn it_waits_for_after_and_needs_no_room() {
     let mut cluster = Cluster::new(1);
-    let large = |program| ServiceSpec { after: Some([("db".into(), Milestone::Healthy)].into()), memory: Some(1 << 30), ..web(program, 1) };
+    let large =
+        |program| ServiceSpec { after: Some([("db".into(), WaitCondition::Healthy)].into()), memory: Some(1 << 30), ..web(program, 1) };
     cluster.run("db", spec("db", 0));
     cluster.run("web", large("a"));
     assert_eq!(programs(&cluster), "");

@@ -6,7 +6,7 @@ use crate::{
 };
 use disco_model::{
     base::ids::NodeId,
-    cluster::condition::{Condition, NodeDisk},
+    cluster::condition::{NodeCondition, NodeDisk},
     command::Command,
     services::{
         service::{Replicas, ServiceSpec},
@@ -72,7 +72,8 @@ fn a_node_whose_disk_fails_gets_no_tasks_and_loses_those_without_data() {
     let mut cluster = Cluster::new(2);
     cluster.run("db", with("a", &["data"]));
     cluster.run("web", spec("a", 2));
-    let fails = Condition::DiskFails { disk: NodeDisk { name: "/var/lib/disco".into(), is_system: true }, why: "it is read-only".into() };
+    let fails =
+        NodeCondition::DiskFails { disk: NodeDisk { name: "/var/lib/disco".into(), is_system: true }, why: "it is read-only".into() };
     cluster.observed.conditions.set(NodeId(1), vec![fails], cluster.now.mono);
     cluster.run("new", spec("a", 2));
     assert_eq!((cluster.spread("new"), cluster.spread("web")), (vec![0, 2], vec![1, 1]));

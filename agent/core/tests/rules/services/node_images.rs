@@ -8,11 +8,11 @@ use disco_model::{
     io::{Effect, Input},
     network::link::{LinkTable, PublishedPort},
     projects::script::KnownImages,
-    query::{Answer, ImageSources, Op, Peer, Principal, Query, Request},
+    query::{Answer, ImageSources, ManagerContact, Principal, Query, Request, WriteOp},
     services::{
         container::{ContainerSpec, Image},
         service::{PortSpec, ServiceSpec},
-        task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{NodeOrders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use std::collections::BTreeMap;
@@ -22,12 +22,12 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
     let digest = Digest::new([1; 32]);
     let mut world = World::new();
     let push = Command::ImageSet { name: "app:latest".into(), digest, bytes: 5, architectures: None };
-    assert!(matches!(world.ask(Principal::Admin, Op::Command(push)), Answer::Written { .. }));
+    assert!(matches!(world.ask(Principal::Admin, WriteOp::Command(push)), Answer::Written { .. }));
     let kept = vec![Image { name: "app:latest".into(), digest: Some(digest) }];
     assert_eq!(world.images, kept);
 
     let modules = BTreeMap::from([("cluster.js".to_owned(), "one".to_owned())]);
-    world.ask(Principal::Admin, Op::Command(Command::ModulesPut(modules)));
+    world.ask(Principal::Admin, WriteOp::Command(Command::ModulesPut(modules)));
     let (pushed, local_volumes) = (BTreeMap::from([("app:latest".into(), digest)]), Some(BTreeMap::new()));
     let known = KnownImages { pushed, local_volumes, ..KnownImages::default() };
     assert_eq!(world.calls.front().expect("the script is called").1.images, known);
@@ -43,7 +43,7 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
     let mut world = world.restart();
     assert_eq!(world.images, kept, "the node keeps the images after a restart");
     world.advance(3_000);
-    world.ask(Principal::Admin, Op::Command(Command::ImageRemove("app:latest".into())));
+    world.ask(Principal::Admin, WriteOp::Command(Command::ImageRemove("app:latest".into())));
     assert_eq!(world.images, []);
 }
 
@@ -61,13 +61,13 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
         })
     };
     let answered = |orders| {
-        let managers = vec![Peer { node: NodeId(2), address: "127.0.0.1:2".into(), public_key: vec![2; 32] }];
+        let managers = vec![ManagerContact { node: NodeId(2), address: "127.0.0.1:2".into(), public_key: vec![2; 32] }];
         let leader = Some((NodeId(2), "127.0.0.1:2".into()));
         Input::ReportAnswered { leader, managers, removed: vec![], orders, authorities: Default::default(), leave_seat: None }
     };
     let published = vec![PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: None }];
     let links = Box::new(LinkTable { published, ..LinkTable::default() });
-    assert_eq!(handle(answered(Orders { index: 100, links, ..Orders::default() })), (Some(1), false));
+    assert_eq!(handle(answered(NodeOrders { index: 100, links, ..NodeOrders::default() })), (Some(1), false));
 
     let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
     let spec = ServiceSpec {
@@ -77,7 +77,7 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
     };
     let (number, service, volumes, link_ports) = (TaskNumber(7), "web".into(), vec![], Default::default());
     let order = TaskOrder { number, service, version: 1, wanted: true, spec, volumes, link_ports, ..TaskOrder::default() };
-    let orders = |index| Orders { index, tasks: vec![order.clone()], ..Orders::default() };
+    let orders = |index| NodeOrders { index, tasks: vec![order.clone()], ..NodeOrders::default() };
     assert_eq!([handle(answered(orders(101))), handle(answered(orders(102)))], [(None, false); 2]);
     assert_eq!(handle(Input::Task { number, event: TaskEvent::Fetched }), (Some(0), true));
     assert_eq!(handle(answered(orders(103))), (None, false));

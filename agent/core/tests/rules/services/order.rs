@@ -10,8 +10,8 @@ use disco_model::{
     command::Command,
     projects::script::Declaration,
     services::{
-        health::Milestone,
-        service::{Reserve, ServiceSpec, Update},
+        health::WaitCondition,
+        service::{Reservation, ServiceSpec, UpdateSpec},
         service_record::Rollout,
         task::TaskState,
     },
@@ -19,7 +19,7 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 /// Applies a declaration of the first project.
-pub fn declare(cluster: &mut Cluster, declaration: Declaration) -> disco_core::logic::state::Outcome {
+pub fn declare(cluster: &mut Cluster, declaration: Declaration) -> disco_core::logic::state::CommandOutcome {
     cluster.apply(Command::ModulesPut([("cluster.js".into(), cluster.index.to_string())].into()));
     cluster.apply(Command::Declare { version: cluster.index, declaration: declaration.into() })
 }
@@ -29,12 +29,12 @@ fn calling(other: &str, spec: ServiceSpec) -> ServiceSpec {
 }
 
 fn after(other: &str, spec: ServiceSpec) -> ServiceSpec {
-    ServiceSpec { after: Some([(other.into(), Milestone::Started)].into()), ..spec }
+    ServiceSpec { after: Some([(other.into(), WaitCondition::Started)].into()), ..spec }
 }
 
 #[test]
 fn a_task_that_stops_first_has_ended_before_its_successor_is_placed() {
-    let stops_first = |program| ServiceSpec { update: Update { start_first: false, ..spec("", 1).update }, ..spec(program, 1) };
+    let stops_first = |program| ServiceSpec { update: UpdateSpec { start_first: false, ..spec("", 1).update }, ..spec(program, 1) };
     let mut cluster = running(stops_first("a"));
     let old = wanted(&cluster, "web")[0].clone();
     cluster.set("web", stops_first("b"));
@@ -142,7 +142,7 @@ fn only_a_reservation_takes_room() {
     let limited = |memory| ServiceSpec {
         memory: Some(1 << 30),
         cpus_milli: Some(2_000),
-        reserve: Some(Reserve { memory, cpus_milli: None }),
+        reserve: Some(Reservation { memory, cpus_milli: None }),
         ..spec("a", 3)
     };
     for (reserved, placed) in [(None, 3), (Some(400 << 20), 2)] {

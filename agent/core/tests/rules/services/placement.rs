@@ -5,7 +5,7 @@ use disco_model::{
     base::ids::NodeId,
     command::Command,
     services::{
-        service::{PortSpec, Replicas, Restart, RestartPolicy, ServiceSpec, Update},
+        service::{PortSpec, Replicas, RestartPolicy, RestartSpec, ServiceSpec, UpdateSpec},
         service_record::Rollout,
         task::TaskState,
     },
@@ -126,7 +126,7 @@ fn tasks_of_a_drained_node_stop_after_their_replacements_have_started() {
 
 #[test]
 fn a_drain_does_not_end_a_task_that_has_no_other_place() {
-    let stop_first = Update { start_first: false, ..ServiceSpec::default().update };
+    let stop_first = UpdateSpec { start_first: false, ..ServiceSpec::default().update };
     for update in [ServiceSpec::default().update, stop_first] {
         let mut cluster = Cluster::new(2);
         cluster.set("web", ServiceSpec { memory: Some(600 << 20), update, ..spec("a", 2) });
@@ -215,7 +215,7 @@ fn a_completed_copy_is_not_run_again_after_a_drain_or_a_lost_node() {
 #[test]
 fn a_service_that_never_restarts_has_failed_for_good_with_the_reason() {
     let once = |program: &str| {
-        let restart = Restart { policy: RestartPolicy::Never, ..ServiceSpec::default().restart };
+        let restart = RestartSpec { policy: RestartPolicy::Never, ..ServiceSpec::default().restart };
         ServiceSpec { restart, ..spec(program, 1) }
     };
     let mut cluster = Cluster::new(2);

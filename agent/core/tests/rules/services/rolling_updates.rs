@@ -6,7 +6,7 @@ use crate::{
 };
 use disco_model::{
     base::ids::NodeId,
-    network::public::{Public, PublicName},
+    network::public::{PublicName, PublicSpec},
     services::{
         service::{PortSpec, ServiceSpec},
         task::{AwaitedPorts, TaskState},
@@ -18,7 +18,7 @@ fn listening(spec: ServiceSpec) -> ServiceSpec {
 }
 
 fn public(spec: ServiceSpec) -> ServiceSpec {
-    ServiceSpec { public: Some(Public { names: vec![PublicName::of_nodes()], ..Public::default() }.into()), ..listening(spec) }
+    ServiceSpec { public: Some(PublicSpec { names: vec![PublicName::of_nodes()], ..PublicSpec::default() }.into()), ..listening(spec) }
 }
 
 fn drains(cluster: &Cluster) -> Vec<bool> {

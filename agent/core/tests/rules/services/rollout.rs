@@ -1,13 +1,13 @@
 //! Tests updates from an old version to a new one: which tasks run meanwhile, and what happens if the new version fails.
 
 use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::ids::NodeId,
     command::Command,
     services::{
         container::{ContainerSpec, Image},
-        service::{PortSpec, Replicas, ServiceSpec, Update},
+        service::{PortSpec, Replicas, ServiceSpec, UpdateSpec},
         service_record::Rollout,
         task::TaskState,
     },
@@ -22,7 +22,7 @@ fn running(old: ServiceSpec) -> Cluster {
     cluster
 }
 
-fn with(program: &str, change: impl Fn(&mut Update)) -> ServiceSpec {
+fn with(program: &str, change: impl Fn(&mut UpdateSpec)) -> ServiceSpec {
     let mut spec = spec(program, 3);
     change(&mut spec.update);
     spec
@@ -150,7 +150,7 @@ fn a_port_of_a_removed_service_is_free_once_its_tasks_have_ended() {
         ..spec(program, 3)
     };
     let mut cluster = running(on_port("a"));
-    assert_eq!(cluster.apply(Command::ServiceRemove("web".into())), Outcome::Done);
+    assert_eq!(cluster.apply(Command::ServiceRemove("web".into())), CommandOutcome::Done);
     cluster.set("www", on_port("b"));
     cluster.plan();
     assert_eq!(cluster.spread("www"), vec![0, 0, 0], "{:?}", cluster.problems());
@@ -375,7 +375,7 @@ fn an_update_on_every_node_goes_node_by_node() {
 #[test]
 fn a_removed_service_stops_and_leaves_no_data() {
     let mut cluster = running(spec("a", 3));
-    assert_eq!(cluster.apply(Command::ServiceRemove("web".into())), Outcome::Done);
+    assert_eq!(cluster.apply(Command::ServiceRemove("web".into())), CommandOutcome::Done);
     assert!(cluster.state.orders_of(NodeId(1)).iter().all(|o| !o.wanted));
     cluster.settle();
     assert!(cluster.state.tasks.is_empty() && cluster.state.services.is_empty());

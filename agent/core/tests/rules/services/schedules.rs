@@ -1,13 +1,13 @@
 //! Tests that scheduled services run at the right times. The cases include a change of leader, a wrong clock and a lost node.
 
 use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::ids::NodeId,
     command::Command,
     services::{
         schedule::{RUNS_KEPT, Schedule},
-        service::{Restart, RestartPolicy, ServiceSpec},
+        service::{RestartPolicy, RestartSpec, ServiceSpec},
         service_record::Rollout,
         task::{TaskNumber, TaskState},
     },
@@ -17,7 +17,7 @@ const MINUTE: u64 = 60_000;
 
 fn scheduled(cron: &str, overlap: bool) -> ServiceSpec {
     let schedule = Some(Box::new(Schedule { cron: cron.into(), zone: None, overlap }));
-    let restart = Restart { policy: RestartPolicy::Never, ..ServiceSpec::default().restart };
+    let restart = RestartSpec { policy: RestartPolicy::Never, ..ServiceSpec::default().restart };
     ServiceSpec { schedule, restart, ..spec("backup", 1) }
 }
 
@@ -92,8 +92,8 @@ fn two_leaders_cannot_begin_two_runs_for_one_time() {
         next_ms: 102 * MINUTE,
         node: Some(NodeId(node)),
     };
-    assert_eq!(cluster.apply(due(1)), Outcome::Done);
-    assert!(matches!(cluster.apply(due(1)), Outcome::Refused { code: "stale", .. }));
+    assert_eq!(cluster.apply(due(1)), CommandOutcome::Done);
+    assert!(matches!(cluster.apply(due(1)), CommandOutcome::Refused { code: "stale", .. }));
     assert_eq!((cluster.state.last_task, plan(&mut cluster)), (1, vec![]));
 }
 
@@ -155,16 +155,16 @@ fn a_run_on_a_lost_node_has_failed_and_does_not_begin_again_elsewhere() {
 fn a_person_can_pause_a_schedule_and_begin_a_run() {
     let mut cluster = cluster(1, scheduled("*/10 * * * *", false));
     let scale = |replicas| Command::ServiceScale { name: "backup".into(), replicas };
-    assert_eq!(cluster.apply(scale(0)), Outcome::Done);
+    assert_eq!(cluster.apply(scale(0)), CommandOutcome::Done);
     cluster.advance(10 * MINUTE);
     assert_eq!(plan(&mut cluster), [0; 0]);
-    assert!(matches!(cluster.apply(scale(2)), Outcome::Refused { code: "invalid", .. }));
-    assert_eq!(cluster.apply(scale(1)), Outcome::Done);
+    assert!(matches!(cluster.apply(scale(2)), CommandOutcome::Refused { code: "invalid", .. }));
+    assert_eq!(cluster.apply(scale(1)), CommandOutcome::Done);
     assert_eq!(plan(&mut cluster), [0; 0]);
     let now = || Command::ServiceRestart("backup".into());
-    assert_eq!(cluster.apply(now()), Outcome::Done);
+    assert_eq!(cluster.apply(now()), CommandOutcome::Done);
     assert_eq!(plan(&mut cluster), [1]);
-    assert!(matches!(cluster.apply(now()), Outcome::Refused { code: "invalid", .. }), "must be refused while a run is in progress");
+    assert!(matches!(cluster.apply(now()), CommandOutcome::Refused { code: "invalid", .. }), "must be refused while a run is in progress");
     end(&mut cluster, 1, "");
     cluster.advance(10 * MINUTE);
     assert_eq!(plan(&mut cluster), [2], "the schedule continues");

@@ -5,12 +5,12 @@ use disco_model::{
     base::ids::NodeId,
     command::Command,
     io::Input,
-    projects::project::Project,
-    query::{Answer, ManagerAddress, Op, Peer, Principal, Query, StatusView},
+    projects::project::ProjectName,
+    query::{Answer, ManagerAddress, ManagerContact, Principal, Query, StatusView, WriteOp},
     services::{
         service::ServiceSpec,
         service_record::Rollout,
-        task::{Exit, Orders, TaskEvent, TaskState},
+        task::{NodeOrders, ProcessExit, TaskEvent, TaskState},
     },
 };
 
@@ -26,7 +26,7 @@ fn a_declared_service_gets_its_tasks_and_they_are_restarted() {
 
     let number = *world.running.keys().next().expect("two tasks run");
     world.running.remove(&number);
-    world.input(Input::Task { number, event: TaskEvent::Ended(Exit::Signal(9)) });
+    world.input(Input::Task { number, event: TaskEvent::Ended(ProcessExit::Signal(9)) });
     assert_eq!(world.programs().len(), 1);
     world.advance(1_000);
     assert_eq!(world.programs().len(), 2, "the task restarts after its back-off");
@@ -65,7 +65,7 @@ fn a_new_version_replaces_the_old_one_unless_it_fails() {
     assert!(matches!(&view.record.roll, Rollout::Stopped(why) if why.contains("exit code 3")), "{:?}", view.record.roll);
     assert_eq!(view.tasks.len(), 2, "the state forgets the failed task");
 
-    let answer = world.ask(Principal::Admin, Op::Command(Command::ServiceRollback("web".into())));
+    let answer = world.ask(Principal::Admin, WriteOp::Command(Command::ServiceRollback("web".into())));
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     let before = world.started;
     world.advance(5_000);
@@ -77,8 +77,8 @@ fn a_new_version_replaces_the_old_one_unless_it_fails() {
 fn a_script_of_an_earlier_term_changes_nothing() {
     let mut world = World::new();
     let term = world.term();
-    let op = Op::Command(Command::ServiceSet { name: "web".into(), spec: Box::new(spec("a", 1)) });
-    let answer = world.ask(Principal::Script { term: term - 1, project: Project::FIRST }, op.clone());
+    let op = WriteOp::Command(Command::ServiceSet { name: "web".into(), spec: Box::new(spec("a", 1)) });
+    let answer = world.ask(Principal::Script { term: term - 1, project: ProjectName::FIRST }, op.clone());
     assert!(matches!(answer, Answer::Refused { code: "stale", .. }), "{answer:?}");
     let answer = world.ask(Principal::Admin, op);
     assert!(matches!(answer, Answer::Refused { code: "denied", .. }), "a person cannot set a service directly: {answer:?}");
@@ -97,7 +97,7 @@ fn a_daemon_without_a_manager_follows_its_stored_orders_after_a_while() {
     let mut isolated = world.without_cluster();
     let number = *isolated.running.keys().next().expect("three tasks run");
     isolated.running.remove(&number);
-    isolated.input(Input::Task { number, event: TaskEvent::Ended(Exit::Signal(9)) });
+    isolated.input(Input::Task { number, event: TaskEvent::Ended(ProcessExit::Signal(9)) });
     isolated.advance(29_000);
     assert_eq!((isolated.running.len(), isolated.started), (2, 0), "running tasks continue, and no task starts yet");
     isolated.advance(2_000);
@@ -105,8 +105,8 @@ fn a_daemon_without_a_manager_follows_its_stored_orders_after_a_while() {
 
     // The first orders from a leader must replace the stored orders, even if their log index is lower, as it can be after a recovery.
     let tasks = assignment.tasks.into_iter().filter(|order| order.service == "web").collect();
-    let orders = Orders { index: 1, tasks, ..Orders::default() };
-    let peer = Peer { node: NodeId(2), address: "127.0.0.1:2".into(), public_key: vec![2; 32] };
+    let orders = NodeOrders { index: 1, tasks, ..NodeOrders::default() };
+    let peer = ManagerContact { node: NodeId(2), address: "127.0.0.1:2".into(), public_key: vec![2; 32] };
     let leader = Some((NodeId(2), "127.0.0.1:2".into()));
     let (managers, removed, authorities) = (vec![peer], vec![], Default::default());
     isolated.input(Input::ReportAnswered { leader, managers, removed, orders, authorities, leave_seat: None });
@@ -119,12 +119,12 @@ fn a_redirected_worker_keeps_its_list_of_managers_and_asks_the_named_leader_firs
     let mut worker = World::new().without_cluster();
     let answered = |leader: u64, managers: &[u64], removed: &[u64]| {
         let address = |node: u64| format!("127.0.0.{node}:5080");
-        let peer = |node: &u64| Peer { node: NodeId(*node), address: address(*node), public_key: vec![*node as u8; 32] };
+        let peer = |node: &u64| ManagerContact { node: NodeId(*node), address: address(*node), public_key: vec![*node as u8; 32] };
         Input::ReportAnswered {
             leader: Some((NodeId(leader), address(leader))),
             managers: managers.iter().map(peer).collect(),
             removed: removed.iter().copied().map(NodeId).collect(),
-            orders: Orders::default(),
+            orders: NodeOrders::default(),
             authorities: Default::default(),
             leave_seat: None,
         }

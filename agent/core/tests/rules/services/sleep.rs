@@ -7,8 +7,8 @@ use crate::{
 use disco_model::{
     base::ids::NodeId,
     services::{
-        service::{Reserve, ServiceSpec},
-        sleep::Sleeper,
+        service::{Reservation, ServiceSpec},
+        sleep::SleepableTask,
     },
 };
 
@@ -16,7 +16,7 @@ fn sleepy() -> ServiceSpec {
     ServiceSpec { sleep_ms: Some(9_000), ..container("a", 1) }
 }
 
-fn sleeper(cluster: &Cluster, service: &str) -> Sleeper {
+fn sleeper(cluster: &Cluster, service: &str) -> SleepableTask {
     let task = cluster.newest(service);
     cluster.state.links_of(task.node).sleepers[&task.number].clone()
 }
@@ -53,7 +53,7 @@ fn a_service_needs_the_sleepers_that_it_links_to_unless_they_need_it() {
 
 #[test]
 fn thirty_sleepers_fit_on_a_small_machine_unless_they_reserve() {
-    for (reserve, placed) in [(None, 30), (Some(Reserve { memory: Some(256 << 20), cpus_milli: None }), 4)] {
+    for (reserve, placed) in [(None, 30), (Some(Reservation { memory: Some(256 << 20), cpus_milli: None }), 4)] {
         let mut cluster = Cluster::new(1);
         (0..30).for_each(|app| cluster.set(&format!("app{app}"), ServiceSpec { memory: Some(256 << 20), reserve, ..sleepy() }));
         cluster.settle();

@@ -2,24 +2,24 @@
 //! restart.
 
 use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     command::Command,
     services::{
-        health::Milestone,
-        service::{Restart, RestartPolicy, ServiceSpec},
+        health::WaitCondition,
+        service::{RestartPolicy, RestartSpec, ServiceSpec},
         service_record::Rollout,
-        task::{Exit, TaskNumber, TaskSeen, TaskState},
+        task::{ProcessExit, TaskNumber, TaskReport, TaskState},
     },
 };
 use std::collections::BTreeMap;
 
-fn after(program: &str, copies: u32, other: &str, milestone: Milestone) -> ServiceSpec {
+fn after(program: &str, copies: u32, other: &str, milestone: WaitCondition) -> ServiceSpec {
     ServiceSpec { after: Some(BTreeMap::from([(other.into(), milestone)])), ..spec(program, copies) }
 }
 
 fn job(program: &str) -> ServiceSpec {
-    ServiceSpec { restart: Restart { policy: RestartPolicy::OnFailure, backoff_ms: 1, max: None }, ..spec(program, 1) }
+    ServiceSpec { restart: RestartSpec { policy: RestartPolicy::OnFailure, backoff_ms: 1, max: None }, ..spec(program, 1) }
 }
 
 fn only_task(cluster: &Cluster, service: &str) -> TaskNumber {
@@ -28,17 +28,17 @@ fn only_task(cluster: &Cluster, service: &str) -> TaskNumber {
     tasks[0]
 }
 
-fn ends(cluster: &mut Cluster, number: TaskNumber, exit: Exit, state: TaskState) {
-    let seen = TaskSeen { state, exit: Some(exit), ..TaskSeen::pending(number) };
+fn ends(cluster: &mut Cluster, number: TaskNumber, exit: ProcessExit, state: TaskState) {
+    let seen = TaskReport { state, exit: Some(exit), ..TaskReport::pending(number) };
     let node = cluster.state.tasks[&number].node;
-    assert_eq!(cluster.apply(Command::TaskSeen { node, tasks: vec![seen] }), Outcome::Done);
+    assert_eq!(cluster.apply(Command::TaskSeen { node, tasks: vec![seen] }), CommandOutcome::Done);
 }
 
 #[test]
 fn the_first_start_waits_with_a_reason_and_restarts_do_not() {
     let mut cluster = Cluster::new(2);
     cluster.set("db", spec("db", 1));
-    cluster.set("web", after("web", 2, "db", Milestone::Healthy));
+    cluster.set("web", after("web", 2, "db", WaitCondition::Healthy));
     cluster.plan();
     let db = only_task(&cluster, "db");
     cluster.report(db, TaskState::Starting, 0, "");
@@ -62,11 +62,11 @@ fn the_first_start_waits_with_a_reason_and_restarts_do_not() {
 fn while_an_update_waits_the_old_version_keeps_all_its_copies() {
     let mut cluster = Cluster::new(2);
     cluster.set("db", spec("db", 1));
-    cluster.set("web", after("a", 2, "db", Milestone::Healthy));
+    cluster.set("web", after("a", 2, "db", WaitCondition::Healthy));
     cluster.settle();
     let db = only_task(&cluster, "db");
     cluster.report(db, TaskState::Starting, 1, "exit code 1");
-    cluster.set("web", after("b", 2, "db", Milestone::Healthy));
+    cluster.set("web", after("b", 2, "db", WaitCondition::Healthy));
     cluster.plan();
     assert_eq!((cluster.spread("web"), cluster.tasks("web").iter().all(|task| task.ends_with(":a"))), (vec![1, 1], true));
     let why = "service web is not updated yet: it waits for db to be healthy";
@@ -91,7 +91,7 @@ fn while_an_update_waits_the_old_version_keeps_all_its_copies() {
 fn old_tasks_that_fail_do_not_stop_an_update_that_waits() {
     let mut cluster = Cluster::new(1);
     cluster.set("db", spec("db", 1));
-    cluster.set("web", after("broken", 1, "db", Milestone::Healthy));
+    cluster.set("web", after("broken", 1, "db", WaitCondition::Healthy));
     for _ in 0..5 {
         cluster.run_orders();
         cluster.plan();
@@ -99,7 +99,7 @@ fn old_tasks_that_fail_do_not_stop_an_update_that_waits() {
     assert!(matches!(cluster.service("web").roll, Rollout::Stopped(_)), "the broken program must stop the roll-out");
     let db = only_task(&cluster, "db");
     cluster.report(db, TaskState::Starting, 0, "");
-    cluster.set("web", after("good", 1, "db", Milestone::Healthy));
+    cluster.set("web", after("good", 1, "db", WaitCondition::Healthy));
     cluster.plan();
     assert_eq!((cluster.tasks("web"), &cluster.service("web").roll), (vec!["1:broken".to_owned()], &Rollout::InProgress));
     cluster.settle();
@@ -110,10 +110,10 @@ fn old_tasks_that_fail_do_not_stop_an_update_that_waits() {
 fn a_job_is_done_when_it_has_ended_with_0_and_an_update_waits_for_the_new_job() {
     let mut cluster = Cluster::new(1);
     cluster.set("migrate", job("one"));
-    cluster.set("web", after("a", 1, "migrate", Milestone::Done));
+    cluster.set("web", after("a", 1, "migrate", WaitCondition::Done));
     cluster.plan();
     let first = only_task(&cluster, "migrate");
-    for (exit, state) in [(Exit::Code(1), TaskState::Starting), (Exit::Code(0), TaskState::Exited)] {
+    for (exit, state) in [(ProcessExit::Code(1), TaskState::Starting), (ProcessExit::Code(0), TaskState::Exited)] {
         assert_eq!(cluster.tasks("web").len(), 0, "{:?}", cluster.problems());
         ends(&mut cluster, first, exit, state);
         cluster.plan();
@@ -124,13 +124,13 @@ fn a_job_is_done_when_it_has_ended_with_0_and_an_update_waits_for_the_new_job() 
     cluster.plan();
 
     cluster.set("migrate", job("two"));
-    cluster.set("web", after("b", 1, "migrate", Milestone::Done));
+    cluster.set("web", after("b", 1, "migrate", WaitCondition::Done));
     cluster.plan();
     cluster.plan();
     assert_eq!(cluster.tasks("web"), ["1:a"], "the update must wait until the new job has ended");
     let second = cluster.state.tasks_of("migrate").map(|task| task.number).max().expect("it was placed");
     assert_ne!(second, first);
-    ends(&mut cluster, second, Exit::Code(0), TaskState::Exited);
+    ends(&mut cluster, second, ProcessExit::Code(0), TaskState::Exited);
     cluster.plan();
     assert!(cluster.tasks("web").contains(&"1:b".to_owned()), "{:?}", cluster.tasks("web"));
 }
@@ -139,16 +139,19 @@ fn a_job_is_done_when_it_has_ended_with_0_and_an_update_waits_for_the_new_job() 
 fn a_service_that_can_never_start_is_refused_with_the_names() {
     let mut cluster = Cluster::new(1);
     let mut refused = |name: &str, spec: ServiceSpec| match cluster.apply(Command::ServiceSet { name: name.into(), spec: Box::new(spec) }) {
-        Outcome::Refused { why, .. } => why,
+        CommandOutcome::Refused { why, .. } => why,
         _ => String::new(),
     };
-    assert_eq!(refused("web", after("a", 1, "db", Milestone::Healthy)), "service `web`: `after` names `db`, which is no service");
-    assert_eq!(refused("web", after("a", 1, "web", Milestone::Healthy)), "these services would wait for each other for ever: web -> web");
+    assert_eq!(refused("web", after("a", 1, "db", WaitCondition::Healthy)), "service `web`: `after` names `db`, which is no service");
+    assert_eq!(
+        refused("web", after("a", 1, "web", WaitCondition::Healthy)),
+        "these services would wait for each other for ever: web -> web"
+    );
     assert_eq!(refused("db", spec("a", 1)), "");
-    assert_eq!(refused("cache", after("a", 1, "db", Milestone::Started)), "");
-    assert_eq!(refused("web", after("a", 1, "cache", Milestone::Healthy)), "");
-    let circle = refused("db", after("a", 1, "web", Milestone::Healthy));
+    assert_eq!(refused("cache", after("a", 1, "db", WaitCondition::Started)), "");
+    assert_eq!(refused("web", after("a", 1, "cache", WaitCondition::Healthy)), "");
+    let circle = refused("db", after("a", 1, "web", WaitCondition::Healthy));
     assert_eq!(circle, "these services would wait for each other for ever: cache -> db -> web -> cache");
-    let endless = refused("late", after("a", 1, "db", Milestone::Done));
+    let endless = refused("late", after("a", 1, "db", WaitCondition::Done));
     assert!(endless.contains("`after.db` cannot be \"done\": db never ends"), "{endless}");
 }

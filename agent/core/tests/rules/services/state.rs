@@ -1,7 +1,7 @@
 //! Tests the rules of the replicated state for services, tasks and scripts, command by command.
 
 use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::state::{Outcome, State};
+use disco_core::logic::state::{CommandOutcome, State};
 use disco_model::{
     base::{
         ids::NodeId,
@@ -11,14 +11,14 @@ use disco_model::{
     projects::script::Declaration,
     services::{
         service::{Replicas, ServiceSpec},
-        task::{TaskNumber, TaskSeen, TaskState},
+        task::{TaskNumber, TaskReport, TaskState},
     },
 };
 use std::collections::BTreeMap;
 
-fn code(outcome: &Outcome) -> &'static str {
+fn code(outcome: &CommandOutcome) -> &'static str {
     match outcome {
-        Outcome::Refused { code, .. } => code,
+        CommandOutcome::Refused { code, .. } => code,
         _ => "ok",
     }
 }
@@ -27,7 +27,7 @@ fn modules(text: &str) -> BTreeMap<String, String> {
     BTreeMap::from([("cluster.js".to_string(), text.to_string())])
 }
 
-fn declare(cluster: &mut Cluster, services: &[(&str, ServiceSpec)]) -> Outcome {
+fn declare(cluster: &mut Cluster, services: &[(&str, ServiceSpec)]) -> CommandOutcome {
     let services = services.iter().map(|(name, spec)| (name.to_string(), spec.clone())).collect();
     let version = cluster.state.script.version;
     cluster.apply(Command::Declare { version, declaration: Box::new(Declaration { services, ..Declaration::default() }) })
@@ -50,7 +50,7 @@ fn a_fenced_command_of_another_term_has_no_effect() {
 fn manual_changes_last_until_the_next_apply_even_of_the_same_modules() {
     let mut cluster = Cluster::new(1);
     cluster.apply(Command::ModulesPut(modules("one")));
-    assert_eq!(declare(&mut cluster, &[("web", spec("a", 2))]), Outcome::Done);
+    assert_eq!(declare(&mut cluster, &[("web", spec("a", 2))]), CommandOutcome::Done);
     cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 5 });
     declare(&mut cluster, &[("web", spec("a", 2))]);
     assert_eq!(cluster.state.desired(cluster.service("web")), 5, "an equal declaration changes nothing");
@@ -80,7 +80,7 @@ fn a_declaration_of_other_modules_or_with_one_bad_service_changes_nothing() {
     long.env.insert("X".into(), "x".repeat(200_000));
     for (name, bad) in [("web", ServiceSpec::default()), ("no spaces", spec("a", 1)), ("web", spec("a", 5_000)), ("web", long)] {
         let outcome = declare(&mut cluster, &[("good", spec("a", 1)), (name, bad)]);
-        let Outcome::Refused { code: "invalid", why, .. } = outcome else { panic!("{outcome:?}") };
+        let CommandOutcome::Refused { code: "invalid", why, .. } = outcome else { panic!("{outcome:?}") };
         assert!(why.contains(name), "{why}");
     }
     let keys = BTreeMap::from([("k".to_string(), "x".repeat(70_000))]);
@@ -105,7 +105,7 @@ fn modules_are_limited_and_the_last_nine_earlier_versions_can_be_restored() {
     assert_eq!(cluster.state.script.sets.len(), VERSIONS_KEPT);
     let text = |cluster: &Cluster| cluster.state.script.current().expect("a version is in force").files["cluster.js"].clone();
     for expected in ["10", "9", "8", "7", "6", "5", "4", "3", "2"] {
-        assert_eq!(cluster.apply(Command::ModulesRollback), Outcome::Done);
+        assert_eq!(cluster.apply(Command::ModulesRollback), CommandOutcome::Done);
         assert_eq!(text(&cluster), expected);
     }
     assert_eq!(code(&cluster.apply(Command::ModulesRollback)), "not_found");
@@ -145,7 +145,7 @@ fn a_node_reports_only_its_own_tasks_and_their_ends_become_events() {
     cluster.set("web", spec("a", 1));
     cluster.settle();
     let number = TaskNumber(1);
-    let seen = |state, restarts| TaskSeen { state, error: "exit code 7".into(), restarts, ..TaskSeen::pending(number) };
+    let seen = |state, restarts| TaskReport { state, error: "exit code 7".into(), restarts, ..TaskReport::pending(number) };
     cluster.apply(Command::TaskSeen { node: NodeId(2), tasks: vec![seen(TaskState::Failed, 0)] });
     assert_eq!(cluster.state.tasks[&number].seen.state, TaskState::Running);
     assert_eq!(code(&cluster.apply(Command::TaskForget(number))), "stale", "a running task must not be forgotten");

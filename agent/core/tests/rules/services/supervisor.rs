@@ -5,10 +5,10 @@ use disco_model::{
     base::limits::DRAIN_MS,
     services::{
         container::{ContainerSpec, Image},
-        health::{HealthLimits, Milestone},
-        service::{Restart, RestartPolicy, ServiceSpec},
-        sleep::{ASLEEP, Demand, Wakefulness},
-        task::{Exit, Hold, ImageNews, NextImage, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskState},
+        health::{HealthLimits, WaitCondition},
+        service::{RestartPolicy, RestartSpec, ServiceSpec},
+        sleep::{ASLEEP, SleepState, WakeDemand},
+        task::{ImageFetchEvent, NextImage, ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskHold, TaskNumber, TaskOrder, TaskState},
     },
     volumes::lease::LAPSED,
 };
@@ -21,7 +21,7 @@ fn order(number: u64, wanted: bool) -> TaskOrder {
 
 fn restarting(policy: RestartPolicy, max: Option<u32>) -> TaskOrder {
     let mut order = order(1, true);
-    order.spec.restart = Restart { policy, backoff_ms: 500, max };
+    order.spec.restart = RestartSpec { policy, backoff_ms: 500, max };
     order
 }
 
@@ -63,14 +63,14 @@ const FIRST: TaskNumber = TaskNumber(1);
 fn after_a_shutdown_tasks_return_whatever_their_policy_and_in_their_order() {
     let db = TaskOrder { service: "db".into(), ..restarting(RestartPolicy::Never, None) };
     let mut app = order(2, true);
-    app.spec.after = Some([("db".into(), Milestone::Healthy)].into());
+    app.spec.after = Some([("db".into(), WaitCondition::Healthy)].into());
     let mut supervisor = supervisor(vec![db, app]);
     assert_eq!(calls(&mut supervisor, 0), ["start 1"]);
     supervisor.handle(FIRST, up(true), 0);
     assert!(calls(&mut supervisor, 2_000).contains(&"start 2".into()));
     supervisor.handle(TaskNumber(2), up(true), 2_000);
-    supervisor.handle(FIRST, TaskEvent::Failed { exit: Exit::Code(0), why: SHUT_DOWN.into() }, 50_000);
-    supervisor.handle(TaskNumber(2), TaskEvent::Ended(Exit::Code(1)), 50_000);
+    supervisor.handle(FIRST, TaskEvent::Failed { exit: ProcessExit::Code(0), why: SHUT_DOWN.into() }, 50_000);
+    supervisor.handle(TaskNumber(2), TaskEvent::Ended(ProcessExit::Code(1)), 50_000);
     assert_eq!(calls(&mut supervisor, 100_000), ["start 1", "start 2"], "a task that has crashed waits for no other");
 }
 
@@ -88,7 +88,7 @@ fn a_task_goes_through_all_states_from_start_to_removal() {
     supervisor.set_orders([order(1, false)]);
     assert_eq!(calls(&mut supervisor, 2_000), ["stop 1"]);
     assert_eq!(state(&supervisor, 1), TaskState::Stopping);
-    supervisor.handle(FIRST, TaskEvent::Ended(Exit::Signal(15)), 2_100);
+    supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(15)), 2_100);
     assert_eq!((calls(&mut supervisor, 2_100).len(), state(&supervisor, 1)), (0, TaskState::Exited));
     supervisor.set_orders([]);
     assert_eq!(calls(&mut supervisor, 2_200), ["forget 1"]);
@@ -113,14 +113,14 @@ fn no_task_starts_before_the_disk_was_read_and_a_leader_has_answered() {
     assert!(calls(&mut supervisor, 2).is_empty(), "no task must start or stop because of old records");
     supervisor.set_trusted(true);
     assert_eq!(calls(&mut supervisor, 3), ["resume 1", "stop 1"], "a task that was moved away must end before others start");
-    supervisor.handle(FIRST, TaskEvent::Ended(Exit::Code(0)), 4);
+    supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Code(0)), 4);
     assert_eq!(calls(&mut supervisor, 5), ["forget 1", "start 2"]);
 }
 
 #[test]
 fn a_task_that_ended_while_the_daemon_did_not_run_is_restarted() {
     let mut supervisor = TaskSupervisor::new();
-    supervisor.handle(FIRST, TaskEvent::Ended(Exit::Unknown), 0);
+    supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Unknown), 0);
     supervisor.handle_found(vec![order(1, true)], 0);
     supervisor.set_orders([order(1, true)]);
     supervisor.set_trusted(true);
@@ -138,7 +138,7 @@ fn the_pause_before_a_restart_doubles_up_to_a_minute_and_is_reset_after_a_stable
     for _ in 0..10 {
         assert_eq!(calls(&mut supervisor, now), ["start 1"]);
         supervisor.handle(FIRST, up(false), now);
-        supervisor.handle(FIRST, TaskEvent::Ended(Exit::Code(0)), now);
+        supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Code(0)), now);
         let due = supervisor.deadline().expect("a restart is due");
         waits.push(due - now);
         now = due;
@@ -146,7 +146,7 @@ fn the_pause_before_a_restart_doubles_up_to_a_minute_and_is_reset_after_a_stable
     assert_eq!(waits, [500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, BACKOFF_MS_MAX, BACKOFF_MS_MAX, BACKOFF_MS_MAX]);
     calls(&mut supervisor, now);
     supervisor.handle(FIRST, up(false), now);
-    supervisor.handle(FIRST, TaskEvent::Ended(Exit::Code(1)), now + STEADY_AFTER_MS);
+    supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Code(1)), now + STEADY_AFTER_MS);
     assert_eq!(supervisor.deadline(), Some(now + STEADY_AFTER_MS + 500));
 }
 
@@ -154,14 +154,14 @@ fn the_pause_before_a_restart_doubles_up_to_a_minute_and_is_reset_after_a_stable
 fn the_restart_policy_decides_what_follows_an_end() {
     use RestartPolicy::{Always, Never, OnFailure};
     let cases = [
-        (Always, None, Exit::Code(0), TaskState::Starting),
-        (Always, Some(0), Exit::Code(1), TaskState::Failed),
-        (OnFailure, None, Exit::Code(0), TaskState::Exited),
-        (OnFailure, None, Exit::Code(2), TaskState::Starting),
-        (OnFailure, None, Exit::Unknown, TaskState::Starting),
-        (OnFailure, Some(0), Exit::Signal(9), TaskState::Failed),
-        (Never, None, Exit::Code(0), TaskState::Exited),
-        (Never, None, Exit::Signal(11), TaskState::Failed),
+        (Always, None, ProcessExit::Code(0), TaskState::Starting),
+        (Always, Some(0), ProcessExit::Code(1), TaskState::Failed),
+        (OnFailure, None, ProcessExit::Code(0), TaskState::Exited),
+        (OnFailure, None, ProcessExit::Code(2), TaskState::Starting),
+        (OnFailure, None, ProcessExit::Unknown, TaskState::Starting),
+        (OnFailure, Some(0), ProcessExit::Signal(9), TaskState::Failed),
+        (Never, None, ProcessExit::Code(0), TaskState::Exited),
+        (Never, None, ProcessExit::Signal(11), TaskState::Failed),
     ];
     for (policy, max, exit, expected) in cases {
         let mut supervisor = supervisor(vec![restarting(policy, max)]);
@@ -198,7 +198,7 @@ fn a_stop_during_the_start_waits_for_the_answer_to_the_start() {
     assert_eq!(state(&supervisor, 2), TaskState::Exited, "a task that never ran counts as ended");
 }
 
-fn held(number: u64, hold: Option<Hold>) -> TaskOrder {
+fn held(number: u64, hold: Option<TaskHold>) -> TaskOrder {
     TaskOrder { hold, ..order(number, true) }
 }
 
@@ -207,10 +207,10 @@ fn below_the_minimum_tasks_stop_and_start_again_afterwards() {
     let mut supervisor = supervisor(vec![order(1, true)]);
     calls(&mut supervisor, 0);
     supervisor.handle(FIRST, up(false), 100);
-    supervisor.set_orders([held(1, Some(Hold::Stop)), held(2, Some(Hold::Stop))]);
+    supervisor.set_orders([held(1, Some(TaskHold::Stop)), held(2, Some(TaskHold::Stop))]);
     assert_eq!(calls(&mut supervisor, 5_000), ["stop 1"], "a held task must not start");
     assert_eq!((state(&supervisor, 1), state(&supervisor, 2)), (TaskState::Stopping, TaskState::Held));
-    supervisor.handle(FIRST, TaskEvent::Ended(Exit::Signal(15)), 5_100);
+    supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(15)), 5_100);
     assert!(calls(&mut supervisor, 70_000).is_empty());
     assert_eq!(state(&supervisor, 1), TaskState::Held);
     supervisor.set_orders([order(1, true), order(2, true)]);
@@ -218,10 +218,10 @@ fn below_the_minimum_tasks_stop_and_start_again_afterwards() {
     assert_eq!(supervisor.seen()[0].restarts, 0, "a hold is not counted as a restart");
 
     supervisor.handle(FIRST, up(false), 70_100);
-    supervisor.set_orders([held(1, Some(Hold::Stop)), held(2, Some(Hold::Stop))]);
+    supervisor.set_orders([held(1, Some(TaskHold::Stop)), held(2, Some(TaskHold::Stop))]);
     calls(&mut supervisor, 71_000);
     supervisor.set_orders([order(1, true), order(2, true)]);
-    supervisor.handle(FIRST, TaskEvent::Ended(Exit::Signal(15)), 71_100);
+    supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(15)), 71_100);
     assert_eq!(calls(&mut supervisor, 71_100), ["start 1"], "the task must restart: the hold was lifted before it exited");
 }
 
@@ -230,27 +230,27 @@ fn below_the_minimum_tasks_pause_and_continue_afterwards() {
     let mut supervisor = supervisor(vec![order(1, true)]);
     calls(&mut supervisor, 0);
     supervisor.handle(FIRST, up(false), 100);
-    supervisor.set_orders([held(1, Some(Hold::Pause))]);
+    supervisor.set_orders([held(1, Some(TaskHold::Pause))]);
     assert_eq!(calls(&mut supervisor, 5_000), ["pause 1"]);
     assert_eq!((calls(&mut supervisor, 5_100).len(), state(&supervisor, 1)), (0, TaskState::Paused));
     supervisor.set_orders([order(1, true)]);
     assert_eq!(calls(&mut supervisor, 6_000), ["resume 1"]);
     assert_eq!(state(&supervisor, 1), TaskState::Running);
 
-    supervisor.set_orders([held(1, Some(Hold::Pause))]);
+    supervisor.set_orders([held(1, Some(TaskHold::Pause))]);
     calls(&mut supervisor, 7_000);
     supervisor.set_orders([order(1, false)]);
     assert_eq!(calls(&mut supervisor, 8_000), ["resume 1", "stop 1"], "a paused process cannot react to a signal");
 
-    let mut supervisor = self::supervisor(vec![held(1, Some(Hold::Pause))]);
+    let mut supervisor = self::supervisor(vec![held(1, Some(TaskHold::Pause))]);
     supervisor.handle(FIRST, up(true), 0);
     assert_eq!((calls(&mut supervisor, 0).len(), state(&supervisor, 1)), (0, TaskState::Held));
     supervisor.set_orders([order(1, true)]);
     calls(&mut supervisor, 100);
     supervisor.handle(FIRST, up(false), 200);
-    supervisor.set_orders([held(1, Some(Hold::Pause))]);
+    supervisor.set_orders([held(1, Some(TaskHold::Pause))]);
     calls(&mut supervisor, 300);
-    supervisor.handle(FIRST, TaskEvent::Ended(Exit::Signal(9)), 8_100);
+    supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(9)), 8_100);
     assert!(calls(&mut supervisor, 99_000).is_empty(), "a task that ends while paused starts only after the hold");
     assert_eq!(state(&supervisor, 1), TaskState::Held);
 }
@@ -265,8 +265,8 @@ fn lost_output_is_reported_until_the_task_fails() {
     assert_eq!(state(&supervisor, 1), TaskState::Running);
     assert_eq!(supervisor.seen()[0].error, "at least 3 lines (2 KiB) are missing from its log, because writing to the disk failed");
     // The task counts as failed despite exit code 0, because some programs exit with 0 when they get the stop signal.
-    supervisor.handle(FIRST, TaskEvent::Failed { exit: Exit::Code(0), why: "killed: too much memory".into() }, 1_300);
-    assert_eq!((supervisor.seen()[0].error.as_str(), supervisor.seen()[0].exit), ("killed: too much memory", Some(Exit::Code(0))));
+    supervisor.handle(FIRST, TaskEvent::Failed { exit: ProcessExit::Code(0), why: "killed: too much memory".into() }, 1_300);
+    assert_eq!((supervisor.seen()[0].error.as_str(), supervisor.seen()[0].exit), ("killed: too much memory", Some(ProcessExit::Code(0))));
     assert_eq!(supervisor.deadline(), Some(1_800), "a failed task is restarted");
     supervisor.handle(FIRST, TaskEvent::OutputLost { lines: 4, bytes: 2_000 }, 1_400);
     assert!(supervisor.seen()[0].error.starts_with("killed"), "the failure reason replaces the earlier error");
@@ -287,7 +287,7 @@ fn a_container_starts_when_its_image_is_there() {
     supervisor.handle(FIRST, TaskEvent::Fetched, 900_600);
     assert_eq!(calls(&mut supervisor, 900_600), ["start 1"]);
     supervisor.handle(FIRST, up(false), 900_700);
-    supervisor.handle(FIRST, TaskEvent::Ended(Exit::Code(1)), 900_800);
+    supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Code(1)), 900_800);
     assert_eq!(calls(&mut supervisor, 910_000), ["fetch redis for 1"], "the image is fetched again, because it may have been removed");
 
     // Mark the task as no longer wanted. The answer to the fetch must then change nothing.
@@ -334,18 +334,18 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
         (supervisor.deadline(), calls(&mut supervisor, 100)),
         (Some(0), vec!["resume 1".into(), "fetch valkey for version 2".into()])
     );
-    supervisor.handle(FIRST, news(2, ImageNews::Percent(47)), 200);
+    supervisor.handle(FIRST, news(2, ImageFetchEvent::Percent(47)), 200);
     assert_eq!(seen(&supervisor), (TaskState::Running, Some(40), None, String::new()));
-    supervisor.handle(FIRST, news(2, ImageNews::Failed("no such tag".into())), 300);
+    supervisor.handle(FIRST, news(2, ImageFetchEvent::Failed("no such tag".into())), 300);
     let why = "cannot fetch the next image: no such tag";
     assert_eq!((seen(&supervisor), supervisor.deadline()), ((TaskState::Running, None, None, why.into()), Some(800)));
     assert_eq!(calls(&mut supervisor, 800), ["fetch valkey for version 2"], "the node tries again");
-    supervisor.handle(FIRST, news(2, ImageNews::There), 900);
+    supervisor.handle(FIRST, news(2, ImageFetchEvent::There), 900);
     supervisor.set_next_images(vec![next(2)]);
     assert_eq!((calls(&mut supervisor, 900).len(), seen(&supervisor)), (0, (TaskState::Running, None, Some(2), String::new())));
 
     supervisor.set_next_images(vec![next(3)]);
-    supervisor.handle(FIRST, news(2, ImageNews::There), 1_000);
+    supervisor.handle(FIRST, news(2, ImageFetchEvent::There), 1_000);
     assert_eq!((seen(&supervisor).2, calls(&mut supervisor, 1_000)), (None, vec!["fetch valkey for version 3".to_owned()]));
 }
 
@@ -407,7 +407,7 @@ fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_
         other => panic!("{other:?}"),
     }
     assert_eq!(state(&supervisor, 1), TaskState::Stopping, "the task gets no new connections while it ends");
-    supervisor.handle(FIRST, TaskEvent::Failed { exit: Exit::Code(0), why: why.into() }, 8_000);
+    supervisor.handle(FIRST, TaskEvent::Failed { exit: ProcessExit::Code(0), why: why.into() }, 8_000);
     assert_eq!((state(&supervisor, 1), supervisor.seen()[0].error.as_str()), (TaskState::Starting, why));
     assert_eq!(calls(&mut supervisor, 8_500), ["start 1"]);
     supervisor.handle(FIRST, checked(false), 8_600);
@@ -424,13 +424,13 @@ fn a_task_whose_check_never_passes_is_stopped_after_its_grace() {
     supervisor.handle(FIRST, checked(false), 100);
     assert_eq!(supervisor.deadline(), Some(60_100));
     assert_eq!(calls(&mut supervisor, 60_100), ["stop 1"]);
-    supervisor.handle(FIRST, TaskEvent::Failed { exit: Exit::Signal(15), why: "late".into() }, 60_200);
+    supervisor.handle(FIRST, TaskEvent::Failed { exit: ProcessExit::Signal(15), why: "late".into() }, 60_200);
     assert_eq!((state(&supervisor, 1), supervisor.deadline()), (TaskState::Failed, None), "the policy is `never`");
 }
 
 #[test]
 fn the_time_of_a_pause_does_not_count_against_a_task() {
-    let paused = |on: bool| TaskOrder { hold: on.then_some(Hold::Pause), ..order(1, true) };
+    let paused = |on: bool| TaskOrder { hold: on.then_some(TaskHold::Pause), ..order(1, true) };
     for ready in [false, true] {
         let mut supervisor = supervisor(vec![order(1, true)]);
         calls(&mut supervisor, 0);
@@ -500,7 +500,7 @@ fn a_task_with_a_lease_runs_only_while_the_node_has_one_whatever_its_restart_pol
         supervisor.handle(TaskNumber(1), up(true), since + 600);
         assert_eq!((supervisor.lease_due(), supervisor.deadline()), (Some(since + 3_000), Some(since + 20_000)));
         assert_eq!(calls(&mut supervisor, since + 20_000), ["resume 1", "stop 1"]);
-        supervisor.handle(TaskNumber(1), TaskEvent::Failed { exit: Exit::Code(0), why: LAPSED.into() }, since + 21_000);
+        supervisor.handle(TaskNumber(1), TaskEvent::Failed { exit: ProcessExit::Code(0), why: LAPSED.into() }, since + 21_000);
         assert_eq!(supervisor.seen()[0].error, LAPSED);
     }
 }
@@ -524,7 +524,7 @@ fn sleepy() -> TaskOrder {
 }
 
 fn fell_asleep() -> TaskEvent {
-    TaskEvent::Failed { exit: Exit::Signal(9), why: ASLEEP.into() }
+    TaskEvent::Failed { exit: ProcessExit::Signal(9), why: ASLEEP.into() }
 }
 
 #[test]
@@ -532,18 +532,18 @@ fn a_task_that_is_called_while_it_falls_asleep_starts_once_and_has_not_crashed()
     let mut supervisor = supervisor(vec![sleepy()]);
     calls(&mut supervisor, 0);
     supervisor.handle(FIRST, up(false), 0);
-    supervisor.set_demand(Demand { idle: [FIRST].into(), ..Demand::default() });
+    supervisor.set_demand(WakeDemand { idle: [FIRST].into(), ..WakeDemand::default() });
     assert!(calls(&mut supervisor, 1).is_empty(), "it must prove itself first");
     assert_eq!(calls(&mut supervisor, 1_000), ["stop 1"]);
-    supervisor.set_demand(Demand { called: [FIRST].into(), ..Demand::default() });
-    assert!(calls(&mut supervisor, 1_001).is_empty() && supervisor.supply().tasks[&FIRST] == Wakefulness::Asleep);
+    supervisor.set_demand(WakeDemand { called: [FIRST].into(), ..WakeDemand::default() });
+    assert!(calls(&mut supervisor, 1_001).is_empty() && supervisor.supply().tasks[&FIRST] == SleepState::Asleep);
     supervisor.handle(FIRST, fell_asleep(), 1_002);
     assert_eq!([calls(&mut supervisor, 1_002), calls(&mut supervisor, 1_003)].concat(), ["start 1"]);
     let limits = Some(HealthLimits { failures: 3, grace_ms: 9_000 });
     supervisor.handle(FIRST, TaskEvent::Up { pid: 9, ports: BTreeMap::new(), ready: false, limits, attachment: None }, 1_004);
-    assert_eq!((state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]), (TaskState::Running, &Wakefulness::Waking));
+    assert_eq!((state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]), (TaskState::Running, &SleepState::Waking));
     supervisor.handle(FIRST, TaskEvent::Checked { failure: None }, 1_005);
-    assert!(matches!(supervisor.supply().tasks[&FIRST], Wakefulness::Awake { .. }) && supervisor.seen()[0].restarts == 0);
+    assert!(matches!(supervisor.supply().tasks[&FIRST], SleepState::Awake { .. }) && supervisor.seen()[0].restarts == 0);
 }
 
 #[test]
@@ -554,8 +554,8 @@ fn a_task_sleeps_on_under_the_next_daemon_and_a_failed_wake_shows() {
     supervisor.set_orders([sleepy()]);
     supervisor.set_trusted(true);
     assert!(calls(&mut supervisor, 0).is_empty() && supervisor.deadline().is_none() && supervisor.seen()[0].is_asleep(&sleepy().spec));
-    supervisor.set_demand(Demand { called: [FIRST].into(), ..Demand::default() });
+    supervisor.set_demand(WakeDemand { called: [FIRST].into(), ..WakeDemand::default() });
     assert_eq!(calls(&mut supervisor, 1), ["start 1"]);
     supervisor.handle(FIRST, TaskEvent::NotStarted { why: "no such file".into() }, 2);
-    assert_eq!((state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]), (TaskState::Failed, &Wakefulness::Down));
+    assert_eq!((state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]), (TaskState::Failed, &SleepState::Down));
 }

@@ -4,13 +4,13 @@ use crate::{
     support::cluster::{Cluster, spec},
     volumes::placement::with,
 };
-use disco_core::logic::state::Outcome;
+use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::ids::NodeId,
     command::Command,
     machines::node_image::{LABEL, VOLUNTEER},
-    projects::{change::ProjectChange, deploy::Source, project::Project},
-    services::{docker::DockerSeen, service::ServiceSpec},
+    projects::{change::ProjectChange, deploy::DeploySource, project::ProjectName},
+    services::{docker::DockerObservation, service::ServiceSpec},
     volumes::volume::VolumeChange,
 };
 
@@ -20,12 +20,12 @@ fn a_volunteer_gets_no_copies_no_deploy_certificate_and_no_links_to_its_docker()
         let mut cluster = Cluster::new(2);
         cluster.state.nodes.get_mut(&NodeId(2)).expect("it has joined").label_limits = Some([(LABEL.into(), Some(kind.into()))].into());
         cluster.run("db", with("a", &["data"]));
-        let source = Source { project: "blog".into(), ..Source::default() };
+        let source = DeploySource { project: "blog".into(), ..DeploySource::default() };
         cluster.run("deploy-blog", ServiceSpec { deploy: Some(Box::new(source)), ..spec("a", 1) });
         assert_eq!(cluster.spread("deploy-blog"), if is_trusted { [0, 1] } else { [1, 0] });
         let copied = cluster.apply(Command::Volume(VolumeChange::Copy { name: "data".into(), node: None, is_planned: false }));
-        assert_eq!(matches!(copied, Outcome::Refused { code: "no_place", .. }), !is_trusted, "{copied:?}");
-        let seen = DockerSeen { socket: "/run/docker.sock".into(), ..DockerSeen::default() };
+        assert_eq!(matches!(copied, CommandOutcome::Refused { code: "no_place", .. }), !is_trusted, "{copied:?}");
+        let seen = DockerObservation { socket: "/run/docker.sock".into(), ..DockerObservation::default() };
         assert_eq!(cluster.state.docker_change(NodeId(2), Some(&seen)).is_some(), is_trusted);
     }
 }
@@ -35,7 +35,7 @@ fn a_volunteer_gets_secrets_and_volumes_only_if_the_service_allows_it() {
     let mut cluster = Cluster::new(1);
     cluster.run("old", with("a", &["kept"]));
     cluster.state.nodes.get_mut(&NodeId(1)).expect("it has joined").label_limits = Some([(LABEL.into(), Some(VOLUNTEER.into()))].into());
-    cluster.apply(Command::within(Project::FIRST, ProjectChange::SecretSet { name: "key".into(), sealed: vec![1] }));
+    cluster.apply(Command::within(ProjectName::FIRST, ProjectChange::SecretSet { name: "key".into(), sealed: vec![1] }));
     let reader = ServiceSpec { env_secrets: Some([("KEY".into(), "key".into())].into()), ..spec("a", 1) };
     cluster.set("db", with("a", &["data"]));
     cluster.set("reader", reader.clone());

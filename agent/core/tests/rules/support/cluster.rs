@@ -3,9 +3,9 @@
 
 use disco_core::logic::{
     clock::ClusterClock,
-    plan::{self, Call, Decision, Observed, PlanInput, Unplaced},
+    plan::{self, Decision, LeaderObservations, PlanInput, PlannedCall, UnplacedReplicas},
     raft::Membership,
-    state::{Outcome, State},
+    state::{CommandOutcome, State},
 };
 use disco_model::{
     base::{
@@ -13,13 +13,13 @@ use disco_model::{
         limits::ORDER_WAITS_MS,
     },
     cluster::node::NodeState,
-    command::{Command, Joiner, KINDS_KNOWN, Proposal},
-    network::table::Attachment,
+    command::{Command, JoiningNode, KINDS_KNOWN, Proposal},
+    network::table::NetworkAttachment,
     services::{
         container::{ContainerSpec, Image},
         service::{Replicas, ServiceSpec},
         service_record::ServiceRecord,
-        task::{Exit, TaskNumber, TaskRecord, TaskSeen, TaskState},
+        task::{ProcessExit, TaskNumber, TaskRecord, TaskReport, TaskState},
     },
     volumes::{copies::CopyRecord, volume::VolumeChange},
 };
@@ -29,15 +29,15 @@ pub struct Cluster {
     pub state: State,
     pub index: u64,
     pub now: Now,
-    pub observed: Observed,
+    pub observed: LeaderObservations,
     pub has_provider: bool,
     /// The nodes, and the paths at which they have files.
     pub files: Vec<(u64, &'static str)>,
     clock: ClusterClock,
 }
 
-fn joiner(id: u64, memory: u64) -> Joiner {
-    Joiner {
+fn joiner(id: u64, memory: u64) -> JoiningNode {
+    JoiningNode {
         id: NodeId(id),
         name: format!("n{id}"),
         address: format!("127.0.0.{id}:5080"),
@@ -71,7 +71,7 @@ impl Cluster {
             state,
             index: 1,
             now,
-            observed: Observed::new(now.mono),
+            observed: LeaderObservations::new(now.mono),
             has_provider: false,
             files: vec![],
             clock: ClusterClock::new(1, 1_000, 0),
@@ -84,7 +84,7 @@ impl Cluster {
 
     pub fn add(&mut self, id: u64) {
         let mut record = self.state.nodes[&NodeId(1)].clone();
-        let Joiner { id, name, address, public_key, .. } = joiner(id, 1 << 30);
+        let JoiningNode { id, name, address, public_key, .. } = joiner(id, 1 << 30);
         (record.id, record.name, record.address, record.public_key, record.member, record.seated) =
             (id, name, address, public_key, None, false);
         self.state.nodes.insert(id, record);
@@ -94,7 +94,7 @@ impl Cluster {
         self.state.nodes.get_mut(&NodeId(node)).expect("the node exists").labels.insert(key.into(), value.into());
     }
 
-    pub fn apply(&mut self, command: Command) -> Outcome {
+    pub fn apply(&mut self, command: Command) -> CommandOutcome {
         self.index += 1;
         let proposal = Proposal { stamp_ms: self.now.wall, term: 1, request: None, command, fence: None };
         let outcome = self.state.apply(self.index, 1, proposal).1;
@@ -105,7 +105,7 @@ impl Cluster {
     /// Declares a service, and makes the copies for which it would wait.
     pub fn set(&mut self, name: &str, spec: ServiceSpec) {
         let outcome = self.apply(Command::ServiceSet { name: name.into(), spec: Box::new(spec) });
-        assert_eq!(outcome, Outcome::Done);
+        assert_eq!(outcome, CommandOutcome::Done);
         while !self.state.awaited_volumes().is_empty() {
             let (repository, _) = self.state.repositories().find(|(_, copies)| copies.is_due).expect("an awaited copy is due");
             self.apply(Command::Volume(VolumeChange::Copied { repository, copy: copy(self.state.stamp_ms) }));
@@ -131,7 +131,7 @@ impl Cluster {
         })
     }
 
-    pub fn unplaced(&self) -> Unplaced {
+    pub fn unplaced(&self) -> UnplacedReplicas {
         self.with_plan_input(plan::unplaced)
     }
 
@@ -155,7 +155,7 @@ impl Cluster {
         for command in commands.clone() {
             self.observed.proposed(&command, self.now.mono);
             let outcome = self.apply(command.clone());
-            assert_eq!(outcome, Outcome::Done, "the state refused a planned command: {command:?}");
+            assert_eq!(outcome, CommandOutcome::Done, "the state refused a planned command: {command:?}");
         }
         commands.into_iter().filter(|command| !matches!(command, Command::Volume(VolumeChange::Waited(_)))).collect()
     }
@@ -166,34 +166,34 @@ impl Cluster {
             return;
         }
         for call in self.calls() {
-            let Call::LookAtPaths { node, paths } = call else { continue };
+            let PlannedCall::LookAtPaths { node, paths } = call else { continue };
             let filled = paths.iter().filter(|path| self.files.contains(&(node.0, path.as_str()))).cloned().collect();
             self.observed.host_paths.set(node, paths, Some(filled), self.now.mono);
         }
     }
 
-    /// The calls that the plan wants to make, except `Call::Test`.
-    pub fn calls(&self) -> Vec<Call> {
+    /// The calls that the plan wants to make, except `PlannedCall::Test`.
+    pub fn calls(&self) -> Vec<PlannedCall> {
         self.with_plan_input(plan::decide)
             .into_iter()
             .filter_map(|d| if let Decision::Call(call) = d { Some(call) } else { None })
-            .filter(|call| !matches!(call, Call::Test { .. }))
+            .filter(|call| !matches!(call, PlannedCall::Test { .. }))
             .collect()
     }
 
     /// Simulates the task's node reporting the task's state.
     pub fn report(&mut self, number: TaskNumber, state: TaskState, restarts: u32, error: &str) {
         let Some(node) = self.state.tasks.get(&number).map(|t| t.node) else { return };
-        let exit = (!error.is_empty()).then_some(Exit::Code(1));
+        let exit = (!error.is_empty()).then_some(ProcessExit::Code(1));
         let task = &self.state.tasks[&number];
         // A process stays connected as it was started.
-        let attachment = if task.seen.pid == 0 { task.address.map(|_| Attachment::Routed) } else { task.seen.attachment };
-        let seen = TaskSeen { state, exit, attachment, error: error.into(), restarts, pid: 1, ..TaskSeen::pending(number) };
+        let attachment = if task.seen.pid == 0 { task.address.map(|_| NetworkAttachment::Routed) } else { task.seen.attachment };
+        let seen = TaskReport { state, exit, attachment, error: error.into(), restarts, pid: 1, ..TaskReport::pending(number) };
         self.apply(Command::TaskSeen { node, tasks: vec![seen] });
     }
 
     /// Simulates a report that differs from the last one.
-    pub fn report_change(&mut self, number: TaskNumber, change: impl FnOnce(&mut TaskSeen)) {
+    pub fn report_change(&mut self, number: TaskNumber, change: impl FnOnce(&mut TaskReport)) {
         let TaskRecord { node, mut seen, .. } = self.state.tasks[&number].clone();
         change(&mut seen);
         self.apply(Command::TaskSeen { node, tasks: self.state.news_of(node, &[seen]) });
@@ -264,7 +264,7 @@ impl Cluster {
     /// Simulates a change of leader. The new leader's clock is ahead by `ahead_ms`.
     pub fn change_leader(&mut self, ahead_ms: u64) {
         self.now.wall += ahead_ms;
-        self.observed = Observed::new(self.now.mono);
+        self.observed = LeaderObservations::new(self.now.mono);
     }
 
     pub fn service(&self, name: &str) -> &ServiceRecord {

@@ -1,7 +1,7 @@
 //! A log of commands for tests of the replicated state.
 
 pub use disco_core::logic::{
-    state::{Outcome, State},
+    state::{CommandOutcome, State},
     token,
 };
 pub use disco_model::{
@@ -12,9 +12,9 @@ pub use disco_model::{
     cluster::{
         node::{NodeState, Role},
         settings::SettingsChange,
-        token::Credential,
+        token::JoinCredential,
     },
-    command::{Command, Joiner, KINDS_KNOWN, Proposal},
+    command::{Command, JoiningNode, KINDS_KNOWN, Proposal},
     machines::instance::{EndReason, InstanceDesired, InstanceState},
     services::{
         service::{PortSpec, ServiceSpec, USER_NUMBERS},
@@ -31,8 +31,8 @@ pub struct Log {
     pub stamp: u64,
 }
 
-pub fn joiner(id: u64) -> Joiner {
-    Joiner {
+pub fn joiner(id: u64) -> JoiningNode {
+    JoiningNode {
         id: NodeId(id),
         name: format!("n{id}"),
         address: format!("127.0.0.{id}:5080"),
@@ -52,27 +52,27 @@ impl Log {
         Log { state: State::genesis(ClusterId(1), "c".into(), vec![9], first, 1_000), index: 1, stamp: 1_000 }
     }
 
-    pub fn apply(&mut self, command: Command) -> Outcome {
+    pub fn apply(&mut self, command: Command) -> CommandOutcome {
         self.apply_as(None, command)
     }
 
-    pub fn apply_as(&mut self, request: Option<RequestId>, command: Command) -> Outcome {
+    pub fn apply_as(&mut self, request: Option<RequestId>, command: Command) -> CommandOutcome {
         self.index += 1;
         self.state.apply(self.index, 1, Proposal { stamp_ms: self.stamp, term: 1, request, command, fence: None }).1
     }
 
-    pub fn join(&mut self, token: &str, node: Joiner) -> Outcome {
-        self.apply(Command::Join { credential: Credential::Token(token.into()), node: Box::new(node) })
+    pub fn join(&mut self, token: &str, node: JoiningNode) -> CommandOutcome {
+        self.apply(Command::Join { credential: JoinCredential::Token(token.into()), node: Box::new(node) })
     }
 
-    pub fn token(&mut self, id: &str, ttl_ms: u64, uses: u32) -> Outcome {
+    pub fn token(&mut self, id: &str, ttl_ms: u64, uses: u32) -> CommandOutcome {
         self.apply(Command::TokenCreate { id: id.into(), hash: vec![1], role: Role::Manager, ttl_ms, uses, labels: None, key: None })
     }
 }
 
-pub fn code(outcome: &Outcome) -> &'static str {
+pub fn code(outcome: &CommandOutcome) -> &'static str {
     match outcome {
-        Outcome::Refused { code, .. } => code,
+        CommandOutcome::Refused { code, .. } => code,
         _ => "ok",
     }
 }

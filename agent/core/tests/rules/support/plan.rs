@@ -2,8 +2,8 @@
 
 pub use disco_core::logic::{
     clock::ClusterClock,
-    plan::{self, Attempt, Call, Decision, Known, Observed, Pace, PlanInput},
-    raft::{Change, Membership},
+    plan::{self, ConnectAttempt, Decision, LeaderObservations, PlanInput, PlannedCall, ProviderPolling, RecordedInstance},
+    raft::{Membership, MembershipChange},
     state::State,
 };
 pub use disco_model::{
@@ -15,8 +15,8 @@ pub use disco_model::{
         node::{NodeRecord, NodeState, Role},
         settings::BelowMin,
     },
-    command::{Command, Joiner, KINDS_KNOWN},
-    machines::instance::{EndReason, InstanceDesired, InstanceRecord, InstanceSeen, InstanceState, parameter},
+    command::{Command, JoiningNode, KINDS_KNOWN},
+    machines::instance::{EndReason, InstanceDesired, InstanceObservation, InstanceRecord, InstanceState, parameter},
 };
 pub use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub const NOW: Now = Now { mono: 10_000_000, wall: 10_000_000 };
 pub struct Play {
     pub state: State,
     pub group: Membership,
-    pub observed: Observed,
+    pub observed: LeaderObservations,
     pub clock: ClusterClock,
     pub lagging: Vec<MemberId>,
     pub now: Now,
@@ -64,7 +64,7 @@ pub fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
 /// Makes a cluster. Each item of `nodes` is (node id, node state, seat). Node 1 leads and has seat 1. Each node has its own running
 /// instance.
 pub fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &[u64]) -> Play {
-    let first = Joiner {
+    let first = JoiningNode {
         id: NodeId(1),
         name: "n1".into(),
         address: "127.0.0.1:5080".into(),
@@ -76,7 +76,7 @@ pub fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &
         commands_known: KINDS_KNOWN,
     };
     let mut state = State::genesis(ClusterId(1), "c".into(), vec![], first, 1_000);
-    let mut observed = Observed::new(0);
+    let mut observed = LeaderObservations::new(0);
     for (id, node_state, member) in nodes {
         state.nodes.insert(NodeId(*id), node(*id, *node_state, *member));
         let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: *id };
@@ -99,7 +99,7 @@ pub fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &
             observed.hear(NodeId(*id), NOW.mono);
             observed.tested(
                 NodeId(*id),
-                Attempt { address: node(*id, *node_state, *member).address, obstacle: None, is_new: false },
+                ConnectAttempt { address: node(*id, *node_state, *member).address, obstacle: None, is_new: false },
                 NOW.mono,
             );
         }
@@ -109,7 +109,7 @@ pub fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &
     state.next_member = 50;
     let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
     let group = Membership { voters: ids(voters), learners: ids(learners), outgoing: vec![], pending: false };
-    let seen: Vec<InstanceSeen> = Vec::new();
+    let seen: Vec<InstanceObservation> = Vec::new();
     observed.described(&seen, &[], NOW.mono);
     Play { state, group, observed, clock: ClusterClock::new(0, 0, 0), lagging: vec![], now: NOW }
 }
@@ -151,7 +151,7 @@ impl Play {
     /// Simulates an answer from the provider that lists every machine and confirms the memory size that each node reports.
     pub fn list_machines(&mut self) {
         let memory = |i: &InstanceRecord| i.node.and_then(|node| self.state.nodes.get(&node)).map(|node| node.memory);
-        let seen = |i: &InstanceRecord| InstanceSeen {
+        let seen = |i: &InstanceRecord| InstanceObservation {
             id: i.id.clone().unwrap_or_default(),
             operation: Some(i.operation),
             address: String::new(),
@@ -160,9 +160,9 @@ impl Play {
             memory: memory(i),
             zone: None,
         };
-        let known = |i: &InstanceRecord| Known { operation: i.operation, id: i.id.clone(), expected: true, node_address: None };
-        let seen: Vec<InstanceSeen> = self.state.instances.values().map(seen).collect();
-        let known: Vec<Known> = self.state.instances.values().map(known).collect();
+        let known = |i: &InstanceRecord| RecordedInstance { operation: i.operation, id: i.id.clone(), expected: true, node_address: None };
+        let seen: Vec<InstanceObservation> = self.state.instances.values().map(seen).collect();
+        let known: Vec<RecordedInstance> = self.state.instances.values().map(known).collect();
         self.observed.described(&seen, &known, NOW.mono);
     }
 
@@ -176,7 +176,7 @@ pub const LOST: NodeState = NodeState::Lost;
 
 pub fn joint(voters: &[u64], learners: &[u64], remove: &[u64]) -> Decision {
     let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
-    Decision::Change(Change::Joint { voters: ids(voters), learners: ids(learners), remove: ids(remove) })
+    Decision::Change(MembershipChange::Joint { voters: ids(voters), learners: ids(learners), remove: ids(remove) })
 }
 
 pub fn prefer(play: &mut Play, id: u64, role: Role) {

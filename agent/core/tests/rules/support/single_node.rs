@@ -4,26 +4,26 @@
 use disco_core::logic::replica::{Config, Genesis, Replica, Timings};
 use disco_model::{
     base::{
-        ids::{ClusterId, NodeId, Now, RequestId, Ticket},
+        ids::{ClusterId, NodeId, Now, RequestId, RequestTicket},
         limits::CLIENTS_MAX,
     },
-    cluster::{authority::Authorities, node::TaskUsers},
+    cluster::{authority::TrustedCas, node::TaskUsers},
     command::Command,
-    io::{Batch, Effect, Input, Keyring, Restored, Seat},
+    io::{Effect, Input, Keyring, RaftSeat, StorageBatch, StoredState},
     network::{
         certificate::{CertificateAuthority, CertificateCall},
         dns::DnsCall,
     },
     projects::{
-        project::Project,
-        script::{Hook, ScriptCall, ScriptReport},
+        project::ProjectName,
+        script::{ScriptCall, ScriptHook, ScriptReport},
         secret::{SecretValue, TaskSecrets},
     },
-    query::{Answer, ManagerAddress, Op, Principal, Query, Request, ServiceView, StatusView, View},
+    query::{Answer, ManagerAddress, Principal, Query, QueryResult, Request, ServiceView, StatusView, WriteOp},
     services::{
         container::Image,
         service::{Replicas, ServiceSpec},
-        task::{Exit, ImageNews, Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{ImageFetchEvent, NodeOrders, ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use std::collections::{BTreeMap, VecDeque};
@@ -34,7 +34,7 @@ pub const PLAIN: &str = "hunter2";
 pub struct World {
     pub replica: Replica,
     pub now: Now,
-    pub disk: Restored,
+    pub disk: StoredState,
     /// How long the disk takes for a write.
     pub write_ms: u64,
     pub answers: BTreeMap<u64, Answer>,
@@ -62,11 +62,11 @@ pub struct World {
     /// Pending uploads of the cluster's backup, each with its folder in the bucket.
     pub uploads: Vec<(u64, String)>,
     /// The node's orders, as stored in the data directory.
-    pub assignment: Option<Orders>,
+    pub assignment: Option<NodeOrders>,
     /// The managers that the node's last report was addressed to, in the order in which they would be tried.
     pub tried: Vec<ManagerAddress>,
     /// The CAs and administrators that the drivers must accept.
-    pub authorities: Authorities,
+    pub authorities: TrustedCas,
 }
 
 pub fn config(originate: bool) -> Config {
@@ -108,20 +108,20 @@ pub fn spec(program: &str, copies: u32) -> ServiceSpec {
 
 impl World {
     pub fn new() -> World {
-        World::start(Restored::default(), true, Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
+        World::start(StoredState::default(), true, Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
     }
 
     /// A node on a machine that was set up by an earlier release of Disco.
     pub fn from_earlier_release() -> World {
         let config = Config { task_users: TaskUsers::Former, ..config(true) };
-        World::boot(config, Restored::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
+        World::boot(config, StoredState::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
     }
 
-    pub fn start(disk: Restored, originate: bool, now: Now, running: BTreeMap<TaskNumber, TaskOrder>) -> World {
+    pub fn start(disk: StoredState, originate: bool, now: Now, running: BTreeMap<TaskNumber, TaskOrder>) -> World {
         World::boot(config(originate), disk, now, running)
     }
 
-    pub fn boot(config: Config, disk: Restored, now: Now, running: BTreeMap<TaskNumber, TaskOrder>) -> World {
+    pub fn boot(config: Config, disk: StoredState, now: Now, running: BTreeMap<TaskNumber, TaskOrder>) -> World {
         let assignment = config.assignment.clone();
         let replica = Replica::new(config, disk.clone(), 1, now).expect("the replica starts");
         let mut world = World {
@@ -145,7 +145,7 @@ impl World {
             uploads: Vec::new(),
             assignment,
             tried: Vec::new(),
-            authorities: Authorities::default(),
+            authorities: TrustedCas::default(),
         };
         world.drain();
         for number in world.running.keys().copied().collect::<Vec<_>>() {
@@ -170,7 +170,7 @@ impl World {
     pub fn without_cluster(self) -> World {
         let seeds = vec![ManagerAddress::unknown("127.0.0.1:2".into())];
         let config = Config { keyring: None, seeds, assignment: self.assignment, ..config(false) };
-        World::boot(config, Restored::default(), Now { mono: 1000, wall: self.now.wall + 100 }, self.running)
+        World::boot(config, StoredState::default(), Now { mono: 1000, wall: self.now.wall + 100 }, self.running)
     }
 
     pub fn input(&mut self, input: Input) {
@@ -237,7 +237,7 @@ impl World {
                     self.now,
                 );
                 match broken {
-                    Some((_, code)) => (number, TaskEvent::Ended(Exit::Code(code))),
+                    Some((_, code)) => (number, TaskEvent::Ended(ProcessExit::Code(code))),
                     None => {
                         self.running.insert(number, *order);
                         return;
@@ -246,7 +246,7 @@ impl World {
             }
             TaskCall::Stop { number, .. } => {
                 assert!(self.running.remove(&number).is_some(), "stopped a task that does not run");
-                (number, TaskEvent::Ended(Exit::Signal(15)))
+                (number, TaskEvent::Ended(ProcessExit::Signal(15)))
             }
             TaskCall::Pause { .. } | TaskCall::Secrets { .. } | TaskCall::Lease { .. } => return,
             TaskCall::Fetch { number, image, login, .. } => {
@@ -255,7 +255,7 @@ impl World {
             }
             TaskCall::FetchNext { next, login } => {
                 self.logins.push((next.image.name, login));
-                (next.task, TaskEvent::Next { version: next.version, image: ImageNews::There })
+                (next.task, TaskEvent::Next { version: next.version, image: ImageFetchEvent::There })
             }
             TaskCall::Forget { number } => {
                 assert!(!self.running.contains_key(&number), "forgot a task that runs");
@@ -265,13 +265,13 @@ impl World {
         self.replica.handle(Input::Task { number, event }, self.now);
     }
 
-    pub fn write(&mut self, batch: Batch) {
+    pub fn write(&mut self, batch: StorageBatch) {
         let written = batch.entries.iter().map(|entry| &entry.bytes).chain(batch.snapshot.iter().map(|snapshot| &*snapshot.data));
         for bytes in written.filter(|_| self.has_secrets) {
             assert!(!bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes()), "a secret was written to the disk in plain text");
         }
-        if let Some(Seat::Take(member)) = batch.seat {
-            self.disk = Restored { member: Some(member), ..Restored::default() };
+        if let Some(RaftSeat::Take(member)) = batch.seat {
+            self.disk = StoredState { member: Some(member), ..StoredState::default() };
         }
         if let Some(snapshot) = batch.snapshot {
             self.disk.entries.retain(|e| !snapshot.reset_log && e.index > snapshot.index);
@@ -299,21 +299,21 @@ impl World {
         self.replica.consensus().expect("the node is a member").term()
     }
 
-    pub fn script(&mut self, op: Op) -> Answer {
+    pub fn script(&mut self, op: WriteOp) -> Answer {
         let term = self.term();
-        self.ask(Principal::Script { term, project: Project::FIRST }, op)
+        self.ask(Principal::Script { term, project: ProjectName::FIRST }, op)
     }
 
-    pub fn ask(&mut self, principal: Principal, op: Op) -> Answer {
+    pub fn ask(&mut self, principal: Principal, op: WriteOp) -> Answer {
         self.asked += 1;
-        self.has_secrets |= matches!(op, Op::SecretSet { .. } | Op::Apply { .. });
+        self.has_secrets |= matches!(op, WriteOp::SecretSet { .. } | WriteOp::Apply { .. });
         let request = Request::Write { id: RequestId { client: 1, sequence: self.asked }, op };
-        self.input(Input::Request { ticket: Ticket(self.asked), principal, request });
+        self.input(Input::Request { ticket: RequestTicket(self.asked), principal, request });
         self.answers.remove(&self.asked).expect("a cluster of one node answers at once")
     }
 
     pub fn set(&mut self, name: &str, spec: ServiceSpec) {
-        let answer = self.script(Op::Command(Command::ServiceSet { name: name.into(), spec: Box::new(spec) }));
+        let answer = self.script(WriteOp::Command(Command::ServiceSet { name: name.into(), spec: Box::new(spec) }));
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     }
 
@@ -324,12 +324,12 @@ impl World {
     /// The answer to `Status` or `Facts`.
     pub fn status(&mut self, query: Query) -> StatusView {
         match self.read(query) {
-            View::Status(status) => *status,
+            QueryResult::Status(status) => *status,
             other => panic!("{other:?}"),
         }
     }
 
-    pub fn read(&mut self, query: Query) -> View {
+    pub fn read(&mut self, query: Query) -> QueryResult {
         let ticket = self.send(Request::Read { stale: true, query });
         match self.answers.remove(&ticket) {
             Some(Answer::Read { view, .. }) => view,
@@ -338,7 +338,7 @@ impl World {
     }
 
     /// The hook of the oldest script call that waits for a result.
-    pub fn hook(&self) -> Option<Hook> {
+    pub fn hook(&self) -> Option<ScriptHook> {
         self.calls.front().map(|(_, call)| call.hook.clone())
     }
 
@@ -349,14 +349,14 @@ impl World {
 
     pub fn send(&mut self, request: Request) -> u64 {
         self.asked += 1;
-        self.input(Input::Request { ticket: Ticket(self.asked), principal: Principal::Admin, request });
+        self.input(Input::Request { ticket: RequestTicket(self.asked), principal: Principal::Admin, request });
         self.asked
     }
 
     /// The answer to a request that needs no script.
     pub fn request(&mut self, principal: Principal, request: Request) -> Answer {
         self.asked += 1;
-        self.input(Input::Request { ticket: Ticket(self.asked), principal, request });
+        self.input(Input::Request { ticket: RequestTicket(self.asked), principal, request });
         self.answers.remove(&self.asked).expect("a cluster of one node answers at once")
     }
 

@@ -6,17 +6,17 @@ use crate::{
 };
 use disco_core::logic::{
     plan,
-    plan::{Attempt, Call},
-    state::Outcome,
+    plan::{ConnectAttempt, PlannedCall},
+    state::CommandOutcome,
 };
 use disco_model::{
     base::ids::NodeId,
     command::Command,
-    io::Obstacle,
-    projects::{project::Project, script::Declaration},
+    io::UnreachableCause,
+    projects::{project::ProjectName, script::Declaration},
     services::service::ServiceSpec,
     volumes::{
-        backup_options::{Backup, Backups, Bucket, NIGHTLY},
+        backup_options::{BackupOptions, Bucket, NIGHTLY, VolumeBackupOptions},
         volume::{VolumeChange, VolumeChange::*},
     },
 };
@@ -36,7 +36,7 @@ pub fn fail(cluster: &mut Cluster, repository: u64, is_full: bool) {
 pub fn complete(cluster: &mut Cluster) -> Vec<String> {
     let mut names = Vec::new();
     for call in cluster.calls() {
-        let Call::CopyVolume { repository, volume } = call else { continue };
+        let PlannedCall::CopyVolume { repository, volume } = call else { continue };
         if let Some((_, lacking)) = cluster.state.standby_by_number(volume).and_then(|(_, standby)| cluster.state.standby_lacks(standby)) {
             cluster.apply(Command::Volume(Unpacked { number: volume, snapshot: lacking.snapshot.clone(), problem: String::new() }));
             continue;
@@ -60,20 +60,26 @@ pub fn hours_of_copies(cluster: &mut Cluster, days: u64) -> Vec<u64> {
 }
 
 pub fn every(every_ms: Option<u64>) -> Cluster {
-    declared(Backups { volumes: [("data".into(), Backup { every_ms, ..NIGHTLY.clone() })].into(), ..Backups::default() }, "volume data")
+    declared(
+        BackupOptions {
+            volumes: [("data".into(), VolumeBackupOptions { every_ms, ..NIGHTLY.clone() })].into(),
+            ..BackupOptions::default()
+        },
+        "volume data",
+    )
 }
 
 /// A cluster whose cluster.js declares these backup options. Also checks that `disco plan` lists the change under the heading `subject`.
-pub fn declared(backups: Backups, subject: &str) -> Cluster {
+pub fn declared(backups: BackupOptions, subject: &str) -> Cluster {
     let mut cluster = with_db();
-    let project = Project::FIRST;
+    let project = ProjectName::FIRST;
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
     let version = cluster.state.script_of(&project).expect("it has modules").version;
     let services = [("db".to_owned(), cluster.service("db").spec().clone())].into();
     let declaration = Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
     let changes = plan::changes(&cluster.state, &project, &declaration, &Default::default(), false);
     assert_eq!(changes.last().map(|change| change.subject()).as_deref(), Some(subject), "{changes:?}");
-    assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), Outcome::Done);
+    assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), CommandOutcome::Done);
     cluster.settle();
     cluster
 }
@@ -83,7 +89,7 @@ fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
     let mut cluster = with_db();
     cluster.advance(DAY_MS);
     assert_eq!(cluster.plan(), copied());
-    assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 2, volume: 1 }]);
+    assert_eq!(cluster.calls(), [PlannedCall::CopyVolume { repository: 2, volume: 1 }]);
     assert_eq!(cluster.state.repository(2).and_then(|copies| copies.node()), Some(NodeId(2)));
     let why = "the disk is full";
     cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into(), is_full: false }));
@@ -171,7 +177,7 @@ fn a_node_that_the_leader_cannot_call_gets_no_copies() {
     for _ in 0..2 {
         cluster.observed.tested(
             NodeId(2),
-            Attempt { address: "127.0.0.2:5080".into(), obstacle: Some(Obstacle::NoConnection), is_new: false },
+            ConnectAttempt { address: "127.0.0.2:5080".into(), obstacle: Some(UnreachableCause::NoConnection), is_new: false },
             cluster.now.mono,
         );
     }
@@ -220,15 +226,15 @@ fn volumes_of_linked_services_are_copied_in_one_go_and_the_database_first() {
 #[test]
 fn until_an_upgrade_is_finished_repositories_are_replaced_and_deleted_whole() {
     let bucket = Bucket { path: "b".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
-    let mut cluster = declared(Backups { bucket: Some(bucket), ..Backups::default() }, "copies of volumes");
+    let mut cluster = declared(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }, "copies of volumes");
     assert_eq!(cluster.problems(), ["copies to s3://b need a key: the secret `s3` is not set: `disco secret set s3`"]);
     cluster.state.kinds_allowed = Some(8);
     for repository in 2..=4 {
         cluster.advance(61 * DAY_MS);
-        assert_eq!((cluster.plan(), cluster.calls()), (copied(), vec![Call::CopyVolume { repository, volume: 1 }]));
+        assert_eq!((cluster.plan(), cluster.calls()), (copied(), vec![PlannedCall::CopyVolume { repository, volume: 1 }]));
         complete(&mut cluster);
     }
-    assert_eq!(cluster.calls(), [Call::DeleteFromBucket(2)]);
+    assert_eq!(cluster.calls(), [PlannedCall::DeleteFromBucket(2)]);
 }
 
 #[test]
@@ -242,8 +248,8 @@ fn an_earlier_copy_can_be_restored_and_the_list_of_them_is_bounded() {
         "{gaps:?}"
     );
     let from = |at_ms| Command::Volume(FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms: Some(at_ms) });
-    assert!(matches!(cluster.apply(from(earlier[5].at_ms + 1)), Outcome::Refused { code: "not_found", .. }));
-    assert_eq!(cluster.apply(from(earlier[5].at_ms)), Outcome::Done);
+    assert!(matches!(cluster.apply(from(earlier[5].at_ms + 1)), CommandOutcome::Refused { code: "not_found", .. }));
+    assert_eq!(cluster.apply(from(earlier[5].at_ms)), CommandOutcome::Done);
     let source = cluster.state.given_up_volumes().find_map(|new| new.copy.clone()).expect("a volume is arriving");
     assert_eq!(source.snapshot, format!("{:016x}", earlier[5].at_ms));
 }
@@ -268,7 +274,7 @@ fn a_node_with_the_last_copy_of_a_lost_volume_stays() {
     assert_eq!(cluster.state.keeps_data(NodeId(2)), None);
     cluster.mark_lost(1);
     assert_eq!(cluster.state.keeps_data(NodeId(2)).as_deref(), Some("n2 has the newest copy of the volume data, whose node is lost"));
-    assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), Outcome::Refused { code: "has_volumes", .. }));
+    assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), CommandOutcome::Refused { code: "has_volumes", .. }));
 }
 
 #[test]
@@ -277,13 +283,13 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     let change = |cluster: &mut Cluster, change: VolumeChange| cluster.apply(Command::Volume(change));
     change(&mut cluster, Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false });
     let from = |node| FromCopy { name: "data".into(), node: NodeId(node), repository: 2, import: 7, at_ms: None };
-    assert!(matches!(change(&mut cluster, from(3)), Outcome::Refused { .. }), "must be refused until a copy exists");
+    assert!(matches!(change(&mut cluster, from(3)), CommandOutcome::Refused { .. }), "must be refused until a copy exists");
     change(&mut cluster, Copied { repository: 2, copy: copy(5) });
     cluster.mark_lost(1);
-    assert!(matches!(change(&mut cluster, from(1)), Outcome::Refused { .. }), "must be refused for a lost node");
-    assert_eq!(change(&mut cluster, from(3)), Outcome::Done);
+    assert!(matches!(change(&mut cluster, from(1)), CommandOutcome::Refused { .. }), "must be refused for a lost node");
+    assert_eq!(change(&mut cluster, from(3)), CommandOutcome::Done);
     cluster.plan();
-    assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 2, volume: 3 }]);
+    assert_eq!(cluster.calls(), [PlannedCall::CopyVolume { repository: 2, volume: 3 }]);
     assert_eq!(cluster.state.volume("data").map(|volume| volume.number), Some(1), "the old volume must stay until it is restored");
     change(&mut cluster, Filled(3));
     cluster.settle();
@@ -296,7 +302,7 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     cluster.advance(30 * DAY_MS);
     cluster.settle();
     assert!(cluster.state.given_up_volumes().any(|volume| volume.record.number == 1 && !volume.is_over));
-    assert_eq!(change(&mut cluster, Delete { number: 1, early: true }), Outcome::Done);
+    assert_eq!(change(&mut cluster, Delete { number: 1, early: true }), CommandOutcome::Done);
     assert!(cluster.state.repositories_of(3).next().is_some(), "the copies belong to the new volume");
 }
 
@@ -304,7 +310,7 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
 fn the_copies_follow_the_name_when_a_restore_is_undone() {
     for is_removed_first in [false, true] {
         let mut cluster = with_db();
-        let change = |cluster: &mut Cluster, change: VolumeChange| assert_eq!(cluster.apply(Command::Volume(change)), Outcome::Done);
+        let change = |cluster: &mut Cluster, change: VolumeChange| assert_eq!(cluster.apply(Command::Volume(change)), CommandOutcome::Done);
         change(&mut cluster, Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false });
         complete(&mut cluster);
         change(&mut cluster, FromCopy { name: "data".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None });
@@ -315,7 +321,11 @@ fn the_copies_follow_the_name_when_a_restore_is_undone() {
         for number in [1, 3, 1] {
             complete(&mut cluster);
             change(&mut cluster, Restore { number, replace: true, import: None });
-            assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 2, volume: number }], "this data must become the newest copy");
+            assert_eq!(
+                cluster.calls(),
+                [PlannedCall::CopyVolume { repository: 2, volume: number }],
+                "this data must become the newest copy"
+            );
         }
         change(&mut cluster, Delete { number: 3, early: true });
         change(&mut cluster, Forget(3));
@@ -347,7 +357,7 @@ fn a_copy_that_finds_damage_begins_a_new_repository_but_only_once() {
     cluster.advance(DAY_MS);
     assert_eq!(cluster.plan(), copied());
     damage(&mut cluster, 2, None, false);
-    assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 3, volume: 1 }]);
+    assert_eq!(cluster.calls(), [PlannedCall::CopyVolume { repository: 3, volume: 1 }]);
     damage(&mut cluster, 3, None, false);
     assert_eq!((cluster.plan(), cluster.calls()), (vec![], vec![]), "a keeper that spoils all data must not cause endless copies");
     assert!(cluster.notes().iter().any(|note| note.starts_with("the newest copy of volume data may be damaged")), "{:?}", cluster.notes());
@@ -361,7 +371,7 @@ fn a_copy_that_finds_damage_begins_a_new_repository_but_only_once() {
 #[test]
 fn a_restore_that_finds_damage_causes_a_new_copy_and_costs_no_history() {
     for is_filled in [false, true] {
-        let mut cluster = declared(Backups { keep_ms: Some(10 * DAY_MS), ..Backups::default() }, "copies of volumes");
+        let mut cluster = declared(BackupOptions { keep_ms: Some(10 * DAY_MS), ..BackupOptions::default() }, "copies of volumes");
         let kept_after = |cluster: &mut Cluster, days: u64| {
             for _ in 0..days {
                 cluster.advance(DAY_MS);

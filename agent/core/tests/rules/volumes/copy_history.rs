@@ -7,19 +7,19 @@ use crate::{
         placement::{with, with_db},
     },
 };
-use disco_core::logic::{plan::Call, state::Outcome};
+use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     command::Command,
     volumes::{
-        backup_options::{Backups, NIGHTLY},
+        backup_options::{BackupOptions, NIGHTLY},
         copies::{CopyFacts, CopyRecord},
         volume::{VolumeChange, VolumeChange::*},
     },
 };
 
 pub fn change(cluster: &mut Cluster, change: VolumeChange) {
-    assert_eq!(cluster.apply(Command::Volume(change.clone())), Outcome::Done, "{change:?}");
+    assert_eq!(cluster.apply(Command::Volume(change.clone())), CommandOutcome::Done, "{change:?}");
 }
 
 /// Makes a copy of `data` a day later, and returns its time.
@@ -50,8 +50,8 @@ fn the_copies_of_a_removed_volume_outlive_its_data_until_keep_is_over() {
         change(&mut cluster, step);
     }
     for (days, expected) in [(59, vec![at_ms]), (2, vec![])] {
-        assert!(matches!(cluster.apply(Command::Volume(Delete { number: 2, early: false })), Outcome::Refused { .. }));
-        assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), Outcome::Refused { code: "has_volumes", .. }));
+        assert!(matches!(cluster.apply(Command::Volume(Delete { number: 2, early: false })), CommandOutcome::Refused { .. }));
+        assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), CommandOutcome::Refused { code: "has_volumes", .. }));
         cluster.advance(days * DAY_MS);
         cluster.settle();
         assert_eq!(listed(&cluster, "data"), expected);
@@ -60,7 +60,7 @@ fn the_copies_of_a_removed_volume_outlive_its_data_until_keep_is_over() {
 
 #[test]
 fn a_copy_that_has_lost_its_data_pushes_out_no_older_one_until_a_person_accepts() {
-    let mut cluster = declared(Backups { keep_ms: Some(2 * DAY_MS), ..Backups::default() }, "copies of volumes");
+    let mut cluster = declared(BackupOptions { keep_ms: Some(2 * DAY_MS), ..BackupOptions::default() }, "copies of volumes");
     let full = [100 << 20, 60 << 20, 90 << 20].map(|bytes| copy_of(&mut cluster, bytes));
     assert!(cluster.problems().is_empty());
     for _ in 0..40 {
@@ -68,7 +68,7 @@ fn a_copy_that_has_lost_its_data_pushes_out_no_older_one_until_a_person_accepts(
         assert!(listed(&cluster, "data").starts_with(&full) && cluster.state.repositories_of(1).count() <= 4);
         assert!(cluster.problems()[0].starts_with("volume data has lost most of its data"), "{:?}", cluster.problems());
     }
-    assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), Outcome::Refused { code: "has_volumes", .. }));
+    assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), CommandOutcome::Refused { code: "has_volumes", .. }));
     change(&mut cluster, Accept("data".into()));
     copy_of(&mut cluster, 40 << 20);
     assert!(cluster.problems().is_empty() && listed(&cluster, "data")[0] > full[2]);
@@ -97,7 +97,7 @@ fn a_renamed_volume_keeps_its_copies_and_its_old_name_does_not_begin_empty() {
     let at_ms = copy_of(&mut cluster, 5);
     for to in ["data", "shop/data", "/mnt", "a b", ""] {
         let outcome = cluster.apply(Command::Volume(Rename { name: "data".into(), to: to.into(), replace: true }));
-        assert!(matches!(outcome, Outcome::Refused { code: "invalid", .. }), "{to}");
+        assert!(matches!(outcome, CommandOutcome::Refused { code: "invalid", .. }), "{to}");
     }
     change(&mut cluster, Rename { name: "data".into(), to: "rows".into(), replace: false });
     assert_eq!((listed(&cluster, "rows"), listed(&cluster, "data")), (vec![at_ms], vec![]));
@@ -116,7 +116,8 @@ fn a_renamed_volume_keeps_its_copies_and_its_old_name_does_not_begin_empty() {
 
 #[test]
 fn data_is_named_until_it_is_copied_and_a_folder_is_copied_if_that_is_declared() {
-    let mut cluster = declared(Backups { volumes: [("/mnt/a".into(), NIGHTLY.clone())].into(), ..Backups::default() }, "volume /mnt/a");
+    let mut cluster =
+        declared(BackupOptions { volumes: [("/mnt/a".into(), NIGHTLY.clone())].into(), ..BackupOptions::default() }, "volume /mnt/a");
     cluster.set("app", with("a", &["/mnt/a", "/mnt/b", "/var/run/docker.sock"]));
     cluster.settle();
     let named = |cluster: &Cluster| cluster.notes().iter().filter_map(|note| Some(note.split_once(':')?.0.into())).collect::<Vec<String>>();
@@ -133,7 +134,7 @@ fn copies_come_every_minute_where_the_pause_allows() {
         for _ in 0..360 {
             cluster.advance(10_000);
             cluster.plan();
-            if let [Call::CopyVolume { repository, .. }] = cluster.calls()[..] {
+            if let [PlannedCall::CopyVolume { repository, .. }] = cluster.calls()[..] {
                 let copy = CopyRecord { facts: Some(CopyFacts { paused_ms, ..CopyFacts::default() }), ..copy(cluster.state.stamp_ms) };
                 change(&mut cluster, Copied { repository, copy });
                 copies += 1;

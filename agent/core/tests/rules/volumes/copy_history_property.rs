@@ -8,7 +8,7 @@ use crate::{
         placement::bring_back,
     },
 };
-use disco_core::logic::plan::Call;
+use disco_core::logic::plan::PlannedCall;
 use disco_model::{
     base::{codec::fingerprint, ids::NodeId},
     volumes::volume::VolumeChange::*,
@@ -33,8 +33,8 @@ impl Play {
             let (state, now) = (&self.cluster.state, self.cluster.now.wall);
             let answer = match self.cluster.calls().into_iter().next() {
                 None => return,
-                Some(Call::DeleteVolume { number, .. }) => Forget(number),
-                Some(Call::CopyVolume { repository, volume }) => {
+                Some(PlannedCall::DeleteVolume { number, .. }) => Forget(number),
+                Some(PlannedCall::CopyVolume { repository, volume }) => {
                     let damage = |volume| Damaged { repository, volume, why: "a pack is missing".into(), is_filled: false };
                     match (state.moving(), state.given_up_volumes().find(|new| new.record.number == volume)) {
                         (Some(moving), Some(_)) => Moved { repository, step: moving.step, snapshot: "ab".into() },

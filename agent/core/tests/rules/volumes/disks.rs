@@ -2,8 +2,8 @@
 
 use crate::{support::cluster::Cluster, volumes::placement::with};
 use disco_core::logic::{
-    plan::{Call, CallKey, DISK_SLOW_MS},
-    state::Outcome,
+    plan::{CallKey, DISK_SLOW_MS, PlannedCall},
+    state::CommandOutcome,
 };
 use disco_model::{
     base::{
@@ -14,8 +14,8 @@ use disco_model::{
     machines::instance::{InstanceDesired, InstanceRecord, InstanceState},
     projects::script::Declaration,
     volumes::{
-        backup_options::Backups,
-        disk::{Attachment, DEVICES_MAX, DiskCall, DiskChange, DiskRecord, DiskStep::*},
+        backup_options::BackupOptions,
+        disk::{DEVICES_MAX, DiskAttachment, DiskCall, DiskChange, DiskRecord, DiskStep::*},
         volume::VolumeChange,
     },
 };
@@ -25,9 +25,9 @@ fn operation(node: u64) -> OperationId {
 }
 
 /// Declares `db` with these volumes, and disks with these sizes.
-fn declare(cluster: &mut Cluster, volumes: &[&str], disks: &[(&str, u32)]) -> Outcome {
+fn declare(cluster: &mut Cluster, volumes: &[&str], disks: &[(&str, u32)]) -> CommandOutcome {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), format!("{volumes:?} {disks:?}"))].into()));
-    let backups = Backups { disks: disks.iter().map(|(name, gib)| (name.to_string(), *gib)).collect(), ..Backups::default() };
+    let backups = BackupOptions { disks: disks.iter().map(|(name, gib)| (name.to_string(), *gib)).collect(), ..BackupOptions::default() };
     let services = [("db".to_owned(), with("a", volumes))].into();
     let declaration = Box::new(Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() });
     cluster.apply(Command::Declare { version: cluster.state.script.version, declaration })
@@ -57,7 +57,7 @@ fn placed(zones: &[&str]) -> Cluster {
         cluster.observed.find(operation(node)).zone = Some(zone.to_string());
     }
     cluster.apply(Command::NodeDrain { node: NodeId(1), drain: true });
-    assert_eq!(declare(&mut cluster, &["data"], &[("data", 10)]), Outcome::Done);
+    assert_eq!(declare(&mut cluster, &["data"], &[("data", 10)]), CommandOutcome::Done);
     cluster.plan();
     cluster.plan();
     cluster
@@ -75,11 +75,11 @@ fn disk(cluster: &Cluster) -> &DiskRecord {
     cluster.state.disk(1).expect("the first volume has a disk")
 }
 
-fn calls(cluster: &Cluster) -> Vec<Call> {
-    cluster.calls().into_iter().filter(|call| !matches!(call, Call::Describe | Call::Disk(_, DiskCall::List))).collect()
+fn calls(cluster: &Cluster) -> Vec<PlannedCall> {
+    cluster.calls().into_iter().filter(|call| !matches!(call, PlannedCall::Describe | PlannedCall::Disk(_, DiskCall::List))).collect()
 }
 
-fn answer(cluster: &mut Cluster, change: DiskChange) -> Outcome {
+fn answer(cluster: &mut Cluster, change: DiskChange) -> CommandOutcome {
     cluster.apply(Command::Volume(VolumeChange::Disk { number: 1, turn: disk(cluster).turn, change }))
 }
 
@@ -88,25 +88,29 @@ fn complete(cluster: &mut Cluster) -> Vec<String> {
     let mut lines = Vec::new();
     loop {
         cluster.settle();
-        let Some(call) = calls(cluster).into_iter().find(|call| matches!(call, Call::Disk(..) | Call::OrderDisk(..))) else { return lines };
+        let Some(call) = calls(cluster).into_iter().find(|call| matches!(call, PlannedCall::Disk(..) | PlannedCall::OrderDisk(..))) else {
+            return lines;
+        };
         let CallKey::Disk(number, turn) = call.key() else { panic!("{call:?}") };
         let (line, change) = match call {
-            Call::Disk(_, DiskCall::Create { gib, zone, .. }) => {
+            PlannedCall::Disk(_, DiskCall::Create { gib, zone, .. }) => {
                 (format!("create {gib} {zone}"), DiskChange::Created(format!("vol-{number}")))
             }
-            Call::Disk(_, DiskCall::Attach { at, .. }) => (format!("attach {} {}", at.machine, at.device), DiskChange::Attached),
-            Call::Disk(_, DiskCall::Detach { at, is_closed, .. }) => {
+            PlannedCall::Disk(_, DiskCall::Attach { at, .. }) => (format!("attach {} {}", at.machine, at.device), DiskChange::Attached),
+            PlannedCall::Disk(_, DiskCall::Detach { at, is_closed, .. }) => {
                 (format!("detach {} closed={is_closed}", at.machine), DiskChange::Detached)
             }
-            Call::OrderDisk(node, order) if order.opens => (format!("open n{} format={}", node.0, order.may_format), DiskChange::Opened),
-            Call::OrderDisk(node, _) => (format!("close n{}", node.0), DiskChange::Closed),
+            PlannedCall::OrderDisk(node, order) if order.opens => {
+                (format!("open n{} format={}", node.0, order.may_format), DiskChange::Opened)
+            }
+            PlannedCall::OrderDisk(node, _) => (format!("close n{}", node.0), DiskChange::Closed),
             _ => {
                 cluster.apply(Command::Volume(VolumeChange::Forget(number)));
                 lines.push("delete".into());
                 continue;
             }
         };
-        assert_eq!(cluster.apply(Command::Volume(VolumeChange::Disk { number, turn, change })), Outcome::Done, "{line}");
+        assert_eq!(cluster.apply(Command::Volume(VolumeChange::Disk { number, turn, change })), CommandOutcome::Done, "{line}");
         lines.push(line);
     }
 }
@@ -116,7 +120,7 @@ fn machine_is(cluster: &mut Cluster, node: u64, state: InstanceState) {
     cluster.apply(Command::InstanceSeen { operation: operation(node), id: None, address: String::new(), state, problem: String::new() });
 }
 
-fn move_to(cluster: &mut Cluster, node: u64) -> Outcome {
+fn move_to(cluster: &mut Cluster, node: u64) -> CommandOutcome {
     cluster.apply(Command::Volume(VolumeChange::Move { name: "data".into(), node: NodeId(node) }))
 }
 
@@ -124,8 +128,8 @@ fn assert_problem(cluster: &Cluster, words: &[&str]) {
     assert!(cluster.problems().iter().any(|problem| words.iter().all(|word| problem.contains(word))), "{:?}", cluster.problems());
 }
 
-fn assert_refused(outcome: Outcome, words: &str) {
-    assert!(matches!(&outcome, Outcome::Refused { why, .. } if why.contains(words)), "{outcome:?}");
+fn assert_refused(outcome: CommandOutcome, words: &str) {
+    assert!(matches!(&outcome, CommandOutcome::Refused { why, .. } if why.contains(words)), "{outcome:?}");
 }
 
 #[test]
@@ -135,7 +139,7 @@ fn a_node_gets_the_task_only_after_its_disk_is_formatted() {
         assert_eq!((cluster.tasks("db").len(), cluster.state.orders_of(NodeId(2)).len(), disk(&cluster).is_formatted), (1, 0, false));
         let late = Command::Volume(VolumeChange::Disk { number: 1, turn: disk(&cluster).turn - 1, change: change.clone() });
         assert_refused(cluster.apply(late), "another step");
-        assert_eq!(answer(&mut cluster, change), Outcome::Done);
+        assert_eq!(answer(&mut cluster, change), CommandOutcome::Done);
     }
     assert_eq!(cluster.state.orders_of(NodeId(2))[0].disks, [1]);
     assert_eq!(complete(&mut placed(&["a", "a"])), ["create 10 a", "attach i-2 /dev/xvdaa", "open n2 format=true"]);
@@ -152,7 +156,7 @@ fn a_disk_follows_to_a_node_in_its_zone() {
         (|cluster| drop(move_to(cluster, 4)), closed),
         (|cluster| machine_is(cluster, 2, InstanceState::Stopped), off),
         (|cluster| machine_is(cluster, 2, InstanceState::Terminated), off),
-        (|cluster| assert_eq!(cluster.apply(Command::NodeRemove(NodeId(2))), Outcome::Done), off),
+        (|cluster| assert_eq!(cluster.apply(Command::NodeRemove(NodeId(2))), CommandOutcome::Done), off),
     ];
     for (case, (happens, first)) in cases.into_iter().enumerate() {
         let mut cluster = running(&["a", "b", "a"]);
@@ -195,7 +199,7 @@ fn silence_moves_no_disk_but_the_machine_may_be_replaced() {
 
 #[test]
 fn a_stopped_machine_is_started_only_after_its_disk_has_left_or_if_the_disk_stays() {
-    let starts = |cluster: &Cluster| calls(cluster).iter().any(|call| matches!(call, Call::Start { .. }));
+    let starts = |cluster: &Cluster| calls(cluster).iter().any(|call| matches!(call, PlannedCall::Start { .. }));
     for (zones, leaves) in [(["a", "a"], true), (["a", "b"], false)] {
         let mut cluster = running(&zones);
         machine_is(&mut cluster, 2, InstanceState::Stopped);
@@ -228,7 +232,7 @@ fn the_last_machine_of_a_zone_stays_and_its_replacement_is_launched_there() {
     assert_eq!(cluster.state.machines().filter(|machine| machine.parameters.get("zone").is_some_and(|zone| zone == "a")).count(), 1);
 
     let mut cluster = running(&["a", "a", "b"]);
-    assert_eq!(cluster.apply(Command::Scale(1)), Outcome::Done);
+    assert_eq!(cluster.apply(Command::Scale(1)), CommandOutcome::Done);
     complete(&mut cluster);
     assert_eq!(cluster.state.machines().map(|machine| machine.ordinal).collect::<Vec<_>>(), [1, 2]);
 }
@@ -243,7 +247,7 @@ fn a_stuck_detach_is_a_problem_and_a_disk_at_another_place_is_closed_there() {
     assert!(cluster.problems().iter().all(|problem| !problem.contains("busy")));
     cluster.advance(DISK_SLOW_MS);
     assert_problem(&cluster, &["is not detached from n2", "it is busy", "`disco node rm n2`"]);
-    let found = |machine: &str| DiskChange::Found(Attachment { machine: machine.into(), device: "/dev/sdf".into() });
+    let found = |machine: &str| DiskChange::Found(DiskAttachment { machine: machine.into(), device: "/dev/sdf".into() });
     assert_refused(answer(&mut cluster, found("i-foreign")), "another step");
     answer(&mut cluster, found("i-4"));
     assert_eq!(complete(&mut cluster)[..3], ["close n4", "detach i-4 closed=true", "attach i-3 /dev/xvdaa"]);
@@ -262,7 +266,7 @@ fn a_given_up_disk_outlives_its_node_and_is_deleted_after_a_week() {
         cluster
     };
     let mut cluster = given_up();
-    assert_eq!(cluster.apply(Command::Volume(VolumeChange::Restore { number: 1, replace: false, import: None })), Outcome::Done);
+    assert_eq!(cluster.apply(Command::Volume(VolumeChange::Restore { number: 1, replace: false, import: None })), CommandOutcome::Done);
     assert_eq!(complete(&mut cluster), ["attach i-3 /dev/xvdaa", "open n3 format=false"]);
 
     let mut cluster = given_up();
@@ -296,7 +300,7 @@ fn a_volume_keeps_its_disk_option_and_a_service_has_only_disks_or_none() {
     for other in ["plain", "/mnt"] {
         assert_refused(declare(&mut cluster, &["data", other], &[("data", 10)]), "could not follow the disk of volume `data`");
     }
-    assert_eq!(declare(&mut cluster, &["plain"], &[]), Outcome::Done);
+    assert_eq!(declare(&mut cluster, &["plain"], &[]), CommandOutcome::Done);
     cluster.settle();
     assert_refused(declare(&mut cluster, &["plain"], &[("plain", 1)]), "has no disk, and `disk` cannot change");
 }
@@ -308,14 +312,14 @@ fn data_on_a_node_is_not_restored_under_a_name_that_declares_a_disk() {
     complete(&mut cluster);
     declare(&mut cluster, &[], &[]);
     complete(&mut cluster);
-    assert_eq!(cluster.apply(Command::Volume(VolumeChange::Remove { name: "plain".into(), used: true })), Outcome::Done);
-    assert_eq!(declare(&mut cluster, &["plain"], &[("plain", 1)]), Outcome::Done);
+    assert_eq!(cluster.apply(Command::Volume(VolumeChange::Remove { name: "plain".into(), used: true })), CommandOutcome::Done);
+    assert_eq!(declare(&mut cluster, &["plain"], &[("plain", 1)]), CommandOutcome::Done);
     complete(&mut cluster);
     assert!(cluster.state.disk_of("plain").is_some());
     let restore = || Command::Volume(VolumeChange::Restore { number: 2, replace: true, import: None });
     assert_refused(cluster.apply(restore()), "remove `disk` and the volume's services");
-    assert_eq!(declare(&mut cluster, &[], &[]), Outcome::Done);
-    assert_eq!(cluster.apply(restore()), Outcome::Done);
+    assert_eq!(declare(&mut cluster, &[], &[]), CommandOutcome::Done);
+    assert_eq!(cluster.apply(restore()), CommandOutcome::Done);
 }
 
 #[test]

@@ -8,19 +8,19 @@ use crate::{
     support::cluster::Cluster,
     volumes::placement::with,
 };
-use disco_core::logic::{plan, state::Outcome};
+use disco_core::logic::{plan, state::CommandOutcome};
 use disco_model::{
     base::digest::Digest,
     command::Command,
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     services::{
-        container::{Agreement, LocalFiles, Mount, MountSource, Packed},
+        container::{LocalFiles, Mount, MountSource, OverwriteConsent, PackedContent},
         task::TaskState,
     },
-    volumes::local_files::{FileList, Found},
+    volumes::local_files::{FileList, LocalPathContent},
 };
 
-const FIRST: Project = Project::FIRST;
+const FIRST: ProjectName = ProjectName::FIRST;
 
 /// What `disco` has sent for each folder: its content, the checkout that gave it its times, and whether the user has agreed to a loss.
 #[derive(Clone, Copy, Default)]
@@ -38,9 +38,9 @@ fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
         for mount in mounts.split(',') {
             let path = mount.trim_end_matches(":ro").to_owned();
             let layer = Digest::new([sent.content * 16 + sent.checkout; 32]);
-            list.found.insert(path.clone(), Found::Folder(Some(Packed { image: layer, layer })));
+            list.found.insert(path.clone(), LocalPathContent::Folder(Some(PackedContent { image: layer, layer })));
             list.fingerprints.insert(path.clone(), Digest::new([sent.content; 32]));
-            list.overwrite.extend(sent.overwrite.then(|| (path.clone(), Agreement { id: 1, newest_volume: 9 })));
+            list.overwrite.extend(sent.overwrite.then(|| (path.clone(), OverwriteConsent { id: 1, newest_volume: 9 })));
             let source =
                 if path.starts_with('/') { MountSource::Node(path.clone()) } else { MountSource::Local(LocalFiles::new(path.clone())) };
             spec.container.as_mut().expect("it has one").mounts.push(Mount::new(source, format!("/in/{path}"), mount.ends_with(":ro")));
@@ -54,7 +54,7 @@ fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
 
 fn apply(cluster: &mut Cluster, services: &str, sent: Sent) {
     let declaration = declaration(cluster, services, sent);
-    assert_eq!(declare(cluster, declaration), Outcome::Done);
+    assert_eq!(declare(cluster, declaration), CommandOutcome::Done);
     for task in cluster.state.tasks.clone().values().filter(|task| task.wanted) {
         fetch_next(cluster, task);
     }
@@ -125,7 +125,7 @@ fn a_volume_is_copied_into_the_one_around_it_after_its_tasks_have_ended() {
     let plan = planned(&cluster, services, Sent::default());
     assert!(plan.contains("its files are copied to /media in the volume `data`"), "{plan}");
     let declaration = declaration(&cluster, services, Sent::default());
-    assert_eq!(declare(&mut cluster, declaration), Outcome::Done);
+    assert_eq!(declare(&mut cluster, declaration), CommandOutcome::Done);
     assert_eq!(cluster.plan(), [Command::TaskStop(b.number), Command::TaskStop(c.number)]);
     cluster.report(b.number, TaskState::Exited, 0, "");
     cluster.plan();
@@ -153,5 +153,5 @@ fn volumes_on_different_nodes_are_not_merged() {
     let declaration = declaration(&cluster, "a=./data/films b=./data/tv c=./data", Sent::default());
     let why = cluster.state.check_together(&FIRST, &declaration).expect_err("they are apart");
     assert!(why.contains("`disco volume move data_tv n1`"), "{why}");
-    assert!(matches!(declare(&mut cluster, declaration), Outcome::Refused { .. }));
+    assert!(matches!(declare(&mut cluster, declaration), CommandOutcome::Refused { .. }));
 }

@@ -5,7 +5,7 @@ use crate::{
     support::cluster::Cluster,
     volumes::placement::{with, with_db},
 };
-use disco_core::logic::{plan::Call, state::Outcome};
+use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     command::Command,
@@ -19,12 +19,12 @@ use disco_model::{
     },
 };
 
-fn move_to(cluster: &mut Cluster, node: u64) -> Outcome {
+fn move_to(cluster: &mut Cluster, node: u64) -> CommandOutcome {
     cluster.apply(Command::Volume(Move { name: "data".into(), node: NodeId(node) }))
 }
 
 fn done(cluster: &mut Cluster, step: MoveStep) {
-    let [Call::CopyVolume { repository, .. }] = cluster.calls()[..] else { panic!("{step:?}: {:?}", cluster.calls()) };
+    let [PlannedCall::CopyVolume { repository, .. }] = cluster.calls()[..] else { panic!("{step:?}: {:?}", cluster.calls()) };
     cluster.apply(Command::Volume(Moved { repository, step, snapshot: format!("{step:?}") }));
 }
 
@@ -47,14 +47,14 @@ fn the_volumes_of_a_service_move_together_and_the_last_copy_waits_for_its_end() 
     let mut cluster = with_db();
     cluster.set("app", with("b", &["data", "more"]));
     cluster.settle();
-    assert_eq!(move_to(&mut cluster, 2), Outcome::Done);
+    assert_eq!(move_to(&mut cluster, 2), CommandOutcome::Done);
     done(&mut cluster, Early);
     assert_eq!((cluster.plan(), cluster.tasks("db")), (vec![], vec!["1:a".into()]));
     done(&mut cluster, Early);
     assert_eq!(cluster.calls(), [], "the last copy must wait until the tasks have ended");
     cluster.settle();
     let place = Command::TaskPlace { service: "db".into(), version: cluster.service("db").version, node: NodeId(1) };
-    assert!(matches!(cluster.apply(place), Outcome::Refused { .. }));
+    assert!(matches!(cluster.apply(place), CommandOutcome::Refused { .. }));
     // The step `Early` is already complete. So the first report in this list arrives too late, and the state must ignore it.
     for step in [Early, Last, Last, Fill, Fill] {
         assert_eq!((nodes(&cluster), cluster.plan(), cluster.state.tasks.len()), (vec![1, 1], vec![], 0));
@@ -108,13 +108,16 @@ fn a_service_that_cannot_run_on_the_new_node_is_not_stopped() {
     assert_eq!((cluster.state.moving(), cluster.tasks("db")), (None, vec!["1:a".into()]));
     cluster.set("db", with("a", &["data", "/mnt"]));
     cluster.settle();
-    assert!(matches!(move_to(&mut cluster, 2), Outcome::Refused { why, .. } if why.contains("/mnt")));
+    assert!(matches!(move_to(&mut cluster, 2), CommandOutcome::Refused { why, .. } if why.contains("/mnt")));
 }
 
 #[test]
 fn a_recovery_ends_a_move_and_keeps_the_data_of_both_nodes() {
     let mut cluster = stopped();
-    assert!(matches!(cluster.apply(Command::Volume(Restore { number: 2, replace: true, import: Some(2) })), Outcome::Refused { .. }));
+    assert!(matches!(
+        cluster.apply(Command::Volume(Restore { number: 2, replace: true, import: Some(2) })),
+        CommandOutcome::Refused { .. }
+    ));
     cluster.state.recover(NodeId(1), &[], cluster.index);
     assert_eq!((cluster.state.moving(), nodes(&cluster)), (None, vec![1]));
     assert_eq!(cluster.state.given_up_volumes().map(|new| new.deleted_ms()).collect::<Vec<_>>(), [None]);

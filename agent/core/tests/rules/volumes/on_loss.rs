@@ -7,13 +7,13 @@ use crate::{
         placement::{bring_back, with},
     },
 };
-use disco_core::logic::{plan::Call, state::Outcome};
+use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     command::Command,
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     volumes::{
-        backup_options::{Backup, Backups, NIGHTLY},
+        backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
         volume::VolumeChange::*,
     },
 };
@@ -23,13 +23,14 @@ const AFTER_MS: u64 = 60_000;
 /// Declares the service `db` with the volumes `data` and `more`. `times` has the value of `on_loss.restore` for each of the two volumes.
 fn declare(cluster: &mut Cluster, times: [Option<u64>; 2]) {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), format!("{times:?}"))].into()));
-    let version = cluster.state.script_of(&Project::FIRST).expect("it has modules").version;
-    let options = times.map(|restore_after_ms| Backup { restore_after_ms, ..NIGHTLY.clone() });
+    let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
+    let options = times.map(|restore_after_ms| VolumeBackupOptions { restore_after_ms, ..NIGHTLY.clone() });
     let volumes = ["data".to_owned(), "more".to_owned()].into_iter().zip(options).collect();
-    let (services, backups) = ([("db".to_owned(), with("a", &["data", "more"]))].into(), Backups { volumes, ..Backups::default() });
+    let (services, backups) =
+        ([("db".to_owned(), with("a", &["data", "more"]))].into(), BackupOptions { volumes, ..BackupOptions::default() });
     let declaration = Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
-    let declaration = Box::new(declaration.with_full_names(&Project::FIRST));
-    assert_eq!(cluster.apply(Command::Declare { version, declaration }), Outcome::Done);
+    let declaration = Box::new(declaration.with_full_names(&ProjectName::FIRST));
+    assert_eq!(cluster.apply(Command::Declare { version, declaration }), CommandOutcome::Done);
     cluster.settle();
 }
 
@@ -68,14 +69,14 @@ fn the_volumes_of_a_service_are_restored_together_and_the_old_data_keeps_its_nod
     assert_eq!(arriving_after(&mut cluster, AFTER_MS - 1_000), []);
     assert_eq!(cluster.notes()[0], "volume data is not restored yet: its node may still return; the restore begins in 1 s");
     let early = Lost { name: "data".into(), node: NodeId(3), silent_ms: AFTER_MS - 1 };
-    assert!(matches!(cluster.apply(Command::Volume(early)), Outcome::Refused { .. }));
+    assert!(matches!(cluster.apply(Command::Volume(early)), CommandOutcome::Refused { .. }));
     let [first, second] = arriving_after(&mut cluster, 1_000)[..] else { panic!("{:?}", cluster.notes()) };
     cluster.apply(Command::Volume(Filled(first)));
     assert_eq!((nodes(&cluster), cluster.calls().len()), (vec![1, 1], 1));
     cluster.apply(Command::Volume(Filled(second)));
     cluster.settle();
     assert_eq!((nodes(&cluster), cluster.tasks("db")), (vec![3, 3], vec!["3:a".into()]));
-    assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Refused { code: "has_volumes", .. }));
+    assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Refused { code: "has_volumes", .. }));
     let dropped =
         |cluster: &Cluster| Vec::from_iter(cluster.problems().into_iter().filter(|text| text.contains("lacks acknowledged writes")));
     assert!(dropped(&cluster)[0].contains("a copy that was 1 min old. The later writes are in data.1"), "{:?}", cluster.problems());
@@ -154,7 +155,7 @@ fn standbys(cluster: &Cluster) -> Vec<(u64, bool)> {
 
 fn work(cluster: &mut Cluster) {
     cluster.settle();
-    while cluster.calls().iter().any(|call| matches!(call, Call::CopyVolume { .. })) {
+    while cluster.calls().iter().any(|call| matches!(call, PlannedCall::CopyVolume { .. })) {
         complete(cluster);
     }
 }
@@ -190,6 +191,6 @@ fn a_standby_that_fails_is_named_and_moves_and_a_needless_one_is_deleted() {
     work(&mut cluster);
     assert_eq!(standbys(&cluster), [(2, true); 2]);
     declare(&mut cluster, [None; 2]);
-    let deleted = cluster.calls().into_iter().filter(|call| matches!(call, Call::DeleteVolume { name: Some(_), .. })).count();
+    let deleted = cluster.calls().into_iter().filter(|call| matches!(call, PlannedCall::DeleteVolume { name: Some(_), .. })).count();
     assert_eq!((standbys(&cluster), deleted), (vec![], 4));
 }

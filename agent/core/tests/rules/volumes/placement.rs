@@ -5,17 +5,17 @@ use crate::{
     support::cluster::{Cluster, spec},
     volumes::copies::complete,
 };
-use disco_core::logic::{plan, plan::Call, state::Outcome};
+use disco_core::logic::{plan, plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeState,
     command::Command,
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     services::{
         container::{ContainerSpec, Image, Mount, MountSource},
         service::{Replicas, ServiceSpec},
         service_record::Rollout,
-        task::{NextImage, TaskNumber, TaskSeen, TaskState},
+        task::{NextImage, TaskNumber, TaskReport, TaskState},
     },
     volumes::volume::VolumeChange,
 };
@@ -148,7 +148,7 @@ fn commands_that_would_lose_data_are_refused_with_a_hint() {
         assert_eq!(crate::codes::refusal(cluster.apply(command.clone())), (code, why.into()), "{command:?}");
     }
     cluster.apply(Command::Destroy);
-    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "volumes must not block the destruction of a cluster");
+    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Done, "volumes must not block the destruction of a cluster");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn a_volume_that_is_given_up_ends_its_tasks_and_the_next_one_begins_empty() {
     assert_eq!(cluster.state.users_of_volume("data").collect::<Vec<_>>(), ["db"]);
     cluster.apply(Command::ServiceRollback("db".into()));
 
-    assert_eq!(cluster.apply(Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })), Outcome::Done);
+    assert_eq!(cluster.apply(Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })), CommandOutcome::Done);
     assert_eq!(cluster.tasks("db").len(), 0, "no task may write to a volume that was given up");
     cluster.settle();
     let volume = cluster.state.volume("data").expect("the next task has created the volume");
@@ -212,7 +212,7 @@ fn an_update_stops_a_task_with_a_volume_only_when_its_node_has_the_new_image() {
     let next = NextImage { task: TaskNumber(1), version: 2, image: new_image, needs_newer_runner: false };
     assert_eq!((cluster.state.next_images_of(NodeId(1)), cluster.state.next_images_of(NodeId(2))), (vec![next], vec![]));
     let mut report = |state, ready_for| {
-        let seen = TaskSeen { state, ready_for, ..TaskSeen::pending(TaskNumber(1)) };
+        let seen = TaskReport { state, ready_for, ..TaskReport::pending(TaskNumber(1)) };
         cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
         (cluster.plan(), unplaced(&cluster, "db"))
     };
@@ -225,7 +225,7 @@ fn an_update_stops_a_task_with_a_volume_only_when_its_node_has_the_new_image() {
 
     // If the old task is failing anyway, the update stops it without waiting for the new image.
     cluster.set("db", with("a", &["data"]));
-    let seen = TaskSeen { state: TaskState::Starting, restarts: 3, ..TaskSeen::pending(TaskNumber(2)) };
+    let seen = TaskReport { state: TaskState::Starting, restarts: 3, ..TaskReport::pending(TaskNumber(2)) };
     cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
     assert_eq!(cluster.plan(), [Command::TaskStop(TaskNumber(2))]);
 }
@@ -255,7 +255,7 @@ fn the_time_to_fetch_an_image_does_not_count_for_the_deadline_of_an_update() {
     cluster.plan();
     let number = *cluster.state.tasks.last_key_value().expect("the new task was placed").0;
     let report = |cluster: &mut Cluster, fetched| {
-        let seen = TaskSeen { state: TaskState::Starting, fetched, ..TaskSeen::pending(number) };
+        let seen = TaskReport { state: TaskState::Starting, fetched, ..TaskReport::pending(number) };
         cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
     };
     report(&mut cluster, Some(50));
@@ -282,8 +282,13 @@ fn a_fetch_after_a_failure_counts_for_the_deadline_unless_it_gets_further() {
         cluster.plan();
         let number = *cluster.state.tasks.last_key_value().expect("the new task was placed").0;
         for (percent, is_stopped) in [(10, false), (20, false), (30, false), (0, false), (30, true)] {
-            let seen =
-                TaskSeen { state: TaskState::Starting, fetched: Some(percent), error: error.into(), restarts, ..TaskSeen::pending(number) };
+            let seen = TaskReport {
+                state: TaskState::Starting,
+                fetched: Some(percent),
+                error: error.into(),
+                restarts,
+                ..TaskReport::pending(number)
+            };
             cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
             cluster.advance(6_000);
             cluster.plan();
@@ -300,14 +305,14 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     let restore = |number, replace| VolumeChange::Restore { number, replace, import: None };
     let given_up = |cluster: &Cluster| cluster.state.given_up_volumes().map(|volume| volume.record.number).collect::<Vec<_>>();
     let remove = || VolumeChange::Remove { name: "data".into(), used: true };
-    assert_eq!(change(&mut cluster, remove()), Outcome::Done);
+    assert_eq!(change(&mut cluster, remove()), CommandOutcome::Done);
     cluster.settle();
     assert_eq!((cluster.state.volume("data").map(|volume| volume.number), given_up(&cluster)), (Some(2), vec![1]));
 
     // The service now has a new, empty volume. Ask for the old volume back.
     let why = "there is another volume data, which would be given up".to_owned();
     assert_eq!(crate::codes::refusal(change(&mut cluster, restore(1, false))), ("taken", why));
-    assert_eq!(change(&mut cluster, restore(1, true)), Outcome::Done);
+    assert_eq!(change(&mut cluster, restore(1, true)), CommandOutcome::Done);
     assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task may keep using the replaced volume");
     cluster.settle();
     let order = cluster.state.orders_of(NodeId(1)).remove(0);
@@ -316,18 +321,18 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     cluster.advance(6 * DAY);
     assert_eq!(cluster.plan(), [Command::Volume(VolumeChange::Copy { name: "data".into(), node: None, is_planned: true })]);
     let early = change(&mut cluster, VolumeChange::Delete { number: 2, early: false });
-    assert!(matches!(early, Outcome::Refused { code: "stale", .. }), "{early:?}");
+    assert!(matches!(early, CommandOutcome::Refused { code: "stale", .. }), "{early:?}");
     cluster.advance(DAY);
     assert_eq!(cluster.plan(), [Command::Volume(VolumeChange::Delete { number: 2, early: false })]);
-    assert!(matches!(change(&mut cluster, restore(2, true)), Outcome::Refused { code: "not_found", .. }), "too late to restore it");
+    assert!(matches!(change(&mut cluster, restore(2, true)), CommandOutcome::Refused { code: "not_found", .. }), "too late to restore it");
     assert_eq!(complete(&mut cluster), ["data"]);
-    assert_eq!(cluster.calls(), [Call::DeleteVolume { node: NodeId(2), name: Some("data".into()), number: 2 }]);
+    assert_eq!(cluster.calls(), [PlannedCall::DeleteVolume { node: NodeId(2), name: Some("data".into()), number: 2 }]);
     change(&mut cluster, VolumeChange::Forget(2));
     assert_eq!((given_up(&cluster), cluster.plan(), cluster.calls()), (vec![], vec![], vec![]));
 
     change(&mut cluster, remove());
     cluster.apply(Command::ServiceRemove("db".into()));
-    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "given-up data must not block a node's removal");
+    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Done, "given-up data must not block a node's removal");
 }
 
 #[test]
@@ -336,14 +341,14 @@ fn an_imported_volume_gets_its_name_when_all_data_is_there() {
     let mut change = |change| cluster.apply(Command::Volume(change));
     let import = |name: &str| VolumeChange::Import { name: name.into(), node: NodeId(2), import: 7, replace: false };
     let restore = |import| VolumeChange::Restore { number: 2, replace: false, import };
-    assert!(matches!(change(import("data")), Outcome::Refused { code: "taken", .. }));
-    assert!(matches!(change(import("a.b")), Outcome::Refused { code: "invalid", .. }));
-    assert_eq!(change(import("files")), Outcome::Done);
+    assert!(matches!(change(import("data")), CommandOutcome::Refused { code: "taken", .. }));
+    assert!(matches!(change(import("a.b")), CommandOutcome::Refused { code: "invalid", .. }));
+    assert_eq!(change(import("files")), CommandOutcome::Done);
     for other in [None, Some(8)] {
         let refused = change(restore(other));
-        assert!(matches!(refused, Outcome::Refused { code: "stale", .. }), "{refused:?}");
+        assert!(matches!(refused, CommandOutcome::Refused { code: "stale", .. }), "{refused:?}");
     }
-    assert_eq!(change(restore(Some(7))), Outcome::Done);
+    assert_eq!(change(restore(Some(7))), CommandOutcome::Done);
     let volume = cluster.state.volume("files").map(|volume| (volume.node, volume.number));
     assert_eq!(volume, Some((NodeId(2), 2)));
     cluster.set("web", with("a", &["files"]));
@@ -356,8 +361,13 @@ fn the_plan_warns_of_an_empty_volume_beside_one_with_data_that_nothing_uses() {
     let cluster = with_db();
     let changes = |volume: &str| {
         let services = [("db".to_owned(), with("a", &[volume]))].into();
-        let changes =
-            plan::changes(&cluster.state, &Project::FIRST, &Declaration { services, ..Declaration::default() }, &Default::default(), false);
+        let changes = plan::changes(
+            &cluster.state,
+            &ProjectName::FIRST,
+            &Declaration { services, ..Declaration::default() },
+            &Default::default(),
+            false,
+        );
         changes.into_iter().map(|change| change.detail()).collect::<Vec<_>>()
     };
     assert_eq!(changes("data"), Vec::<String>::new());
@@ -372,5 +382,5 @@ fn data_is_deleted_only_after_its_task_has_ended() {
     cluster.apply(Command::Volume(VolumeChange::Delete { number: 1, early: true }));
     assert_eq!(cluster.calls(), []);
     cluster.run_orders();
-    assert_eq!(cluster.calls(), [Call::DeleteVolume { node: NodeId(1), name: Some("data".into()), number: 1 }]);
+    assert_eq!(cluster.calls(), [PlannedCall::DeleteVolume { node: NodeId(1), name: Some("data".into()), number: 1 }]);
 }

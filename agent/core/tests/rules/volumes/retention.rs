@@ -8,17 +8,17 @@ use crate::{
         placement::with_db,
     },
 };
-use disco_core::logic::plan::{Call, CallKey};
+use disco_core::logic::plan::{CallKey, PlannedCall};
 use disco_model::{
     base::ids::NodeId,
-    cluster::condition::{Condition, RoomStep},
+    cluster::condition::{DiskCleanupStep, NodeCondition},
     command::Command,
-    volumes::{backup_options::Backups, copies::CopyRecord, volume::VolumeChange::*},
+    volumes::{backup_options::BackupOptions, copies::CopyRecord, volume::VolumeChange::*},
 };
 
 /// Does what the leader's plan asks for. Returns whether it has pruned.
 fn prune(cluster: &mut Cluster) -> bool {
-    let is_asked = cluster.calls().contains(&Call::Prune(2));
+    let is_asked = cluster.calls().contains(&PlannedCall::Prune(2));
     if let Some(pruning) = cluster.state.repository(2).and_then(|copies| copies.pruning).filter(|_| is_asked) {
         change(cluster, Pruned { repository: 2, round: pruning.round });
     }
@@ -29,7 +29,7 @@ fn prune(cluster: &mut Cluster) -> bool {
 fn beg_for_room(cluster: &mut Cluster) -> Vec<usize> {
     let mut counts = Vec::new();
     for round in 1..200 {
-        cluster.observed.conditions.set(NodeId(2), vec![Condition::RoomWanted(round)], cluster.now.mono);
+        cluster.observed.conditions.set(NodeId(2), vec![NodeCondition::RoomWanted(round)], cluster.now.mono);
         cluster.plan();
         if prune(cluster) {
             counts.push(listed(cluster, "data").len());
@@ -40,7 +40,7 @@ fn beg_for_room(cluster: &mut Cluster) -> Vec<usize> {
 
 #[test]
 fn a_copy_goes_at_the_age_keep_and_a_gap_ends_no_history() {
-    let mut cluster = declared(Backups { keep_ms: Some(8 * DAY_MS), ..Backups::default() }, "copies of volumes");
+    let mut cluster = declared(BackupOptions { keep_ms: Some(8 * DAY_MS), ..BackupOptions::default() }, "copies of volumes");
     let mut times = Vec::new();
     for day in 0..30 {
         times.push(copy_of(&mut cluster, 5));
@@ -78,11 +78,11 @@ fn a_restore_interrupts_the_pruning() {
     for _ in 0..3 {
         copy_of(&mut cluster, 5);
     }
-    cluster.apply(Command::NodeRoom { node: NodeId(2), step: RoomStep::Copies });
-    assert_eq!(cluster.calls(), [Call::Prune(2)]);
+    cluster.apply(Command::NodeRoom { node: NodeId(2), step: DiskCleanupStep::Copies });
+    assert_eq!(cluster.calls(), [PlannedCall::Prune(2)]);
     cluster.observed.begin(CallKey::Prune(2), cluster.now.mono);
     change(&mut cluster, FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None });
-    assert_eq!(cluster.calls(), [Call::StopPruning(2)]);
+    assert_eq!(cluster.calls(), [PlannedCall::StopPruning(2)]);
 }
 
 #[test]

@@ -4,24 +4,24 @@ use crate::{
     support::cluster::Cluster,
     volumes::placement::{with, with_db},
 };
-use disco_core::logic::{plan, state::Outcome};
+use disco_core::logic::{plan, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     command::Command,
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     services::task::TaskNumber,
-    volumes::backup_options::Backups,
+    volumes::backup_options::BackupOptions,
 };
 
 /// Declares the existing services again, with this size for the volume `data`. Returns the changes that `disco plan` would have shown.
 fn declare(cluster: &mut Cluster, size: Option<u64>) -> Vec<String> {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
-    let version = cluster.state.script_of(&Project::FIRST).expect("it has modules").version;
+    let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
     let services = cluster.state.services.values().map(|service| (service.name.clone(), service.spec().clone())).collect();
-    let backups = size.map(|bytes| Box::new(Backups { sizes: [("data".into(), bytes)].into(), ..Backups::default() }));
+    let backups = size.map(|bytes| Box::new(BackupOptions { sizes: [("data".into(), bytes)].into(), ..BackupOptions::default() }));
     let declaration = Declaration { services, backups, ..Declaration::default() };
-    let changes = plan::changes(&cluster.state, &Project::FIRST, &declaration, &Default::default(), false);
-    assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), Outcome::Done);
+    let changes = plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false);
+    assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), CommandOutcome::Done);
     cluster.settle();
     changes.into_iter().map(|change| format!("{}: {}", change.subject(), change.detail())).collect()
 }

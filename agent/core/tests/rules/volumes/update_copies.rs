@@ -11,10 +11,10 @@ use crate::{
 use disco_core::logic::plan;
 use disco_model::{
     command::Command,
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     services::{
         service_record::Rollout,
-        task::{TaskSeen, TaskState},
+        task::{TaskReport, TaskState},
     },
 };
 
@@ -27,7 +27,7 @@ fn update(cluster: &mut Cluster, program: &str) -> String {
     spec.before = (program == "migrates").then(|| vec!["migrate".into()]);
     let backups = cluster.state.script.backups.clone();
     let declaration = Declaration { services: [("db".into(), spec.clone())].into(), backups, ..Declaration::default() };
-    let said = format!("{:?}", plan::changes(&cluster.state, &Project::FIRST, &declaration, &Default::default(), false));
+    let said = format!("{:?}", plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false));
     cluster.advance(1_000);
     cluster.apply(Command::ServiceSet { name: "db".into(), spec: Box::new(spec) });
     go_on(cluster);
@@ -38,7 +38,7 @@ fn go_on(cluster: &mut Cluster) {
     let task = cluster.state.tasks_of("db").find(|task| task.seen.state == TaskState::Running).expect("a task runs").clone();
     cluster.apply(Command::TaskSeen {
         node: task.node,
-        tasks: vec![TaskSeen { ready_for: Some(cluster.service("db").version), ..task.seen }],
+        tasks: vec![TaskReport { ready_for: Some(cluster.service("db").version), ..task.seen }],
     });
     cluster.plan();
     cluster.settle();

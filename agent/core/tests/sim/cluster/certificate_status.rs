@@ -16,12 +16,12 @@ use disco_core::logic::token;
 use disco_model::{
     base::ids::NodeId,
     cluster::{
-        admin::{Issuer, PublicKey},
-        authority::{Authorities, Certificate, CertificateStatus, NextKeys, Stage},
+        admin::{CertificateRequester, PublicKey},
+        authority::{CaCertificate, CertificateStatus, NextCaKeys, RotationStage, TrustedCas},
     },
     command::Command,
     io::{Input, Keyring},
-    query::Op,
+    query::WriteOp,
 };
 
 /// The wait between two attempts to get a certificate.
@@ -31,34 +31,34 @@ const SPREAD_MS: (u64, u64) = (1, 2_000);
 /// The contents of a machine's `ca.crt` and `node.crt`.
 #[derive(Clone, Default)]
 pub struct CertificateFiles {
-    known: Authorities,
+    known: TrustedCas,
     /// The CAs that signed the machine's certificates.
-    certified: Vec<Certificate>,
+    certified: Vec<CaCertificate>,
 }
 
 impl CertificateFiles {
     pub fn of(ca: &[u8]) -> CertificateFiles {
-        let ca = Certificate(ca.to_vec());
-        CertificateFiles { known: Authorities { trusted: vec![ca.clone()], ..Authorities::default() }, certified: vec![ca] }
+        let ca = CaCertificate(ca.to_vec());
+        CertificateFiles { known: TrustedCas { trusted: vec![ca.clone()], ..TrustedCas::default() }, certified: vec![ca] }
     }
 
-    fn shown(&self) -> Option<&Certificate> {
+    fn shown(&self) -> Option<&CaCertificate> {
         if self.known.show_newest {
             return self.presented();
         }
         self.known.trusted.iter().find(|ca| self.certified.contains(ca))
     }
 
-    fn presented(&self) -> Option<&Certificate> {
+    fn presented(&self) -> Option<&CaCertificate> {
         self.known.trusted.iter().rev().find(|ca| self.certified.contains(ca))
     }
 
-    fn trusts(&self, ca: Option<&Certificate>) -> bool {
+    fn trusts(&self, ca: Option<&CaCertificate>) -> bool {
         ca.is_some_and(|ca| self.known.trusted.contains(ca))
     }
 
     fn certificate_status(&self) -> CertificateStatus {
-        let mark = |ca: Option<&Certificate>| ca.map_or(0, |ca| token::ca_mark(&ca.0));
+        let mark = |ca: Option<&CaCertificate>| ca.map_or(0, |ca| token::ca_mark(&ca.0));
         CertificateStatus {
             newest_trusted_ca: mark(self.known.trusted.last()),
             newest_signing_ca: mark(self.presented()),
@@ -82,14 +82,14 @@ impl World {
     }
 
     /// Makes the machine store the CAs that an `Effect::Changed` contains.
-    pub fn learn_authorities(&mut self, host: usize, authorities: &Authorities) {
+    pub fn learn_authorities(&mut self, host: usize, authorities: &TrustedCas) {
         let files = &mut self.machines[host].certificate_files;
         // Leave out the list of administrators, because another driver uses it.
-        let authorities = &Authorities { admins: None, ..authorities.clone() };
+        let authorities = &TrustedCas { admins: None, ..authorities.clone() };
         if authorities.trusted.is_empty() || authorities.version < files.known.version || *authorities == files.known {
             return;
         }
-        let certified: Vec<Certificate> = files.certified.iter().filter(|ca| authorities.trusted.contains(ca)).cloned().collect();
+        let certified: Vec<CaCertificate> = files.certified.iter().filter(|ca| authorities.trusted.contains(ca)).cloned().collect();
         assert!(!certified.is_empty(), "violation: n{host} has no certificate from a CA that is still trusted");
         (files.known, files.certified) = (authorities.clone(), certified);
         let certify = authorities.certify;
@@ -129,7 +129,7 @@ impl World {
         }
     }
 
-    fn signs(&self, host: usize, ca: &Certificate) -> bool {
+    fn signs(&self, host: usize, ca: &CaCertificate) -> bool {
         self.machines[host].disk.keyring.as_ref().is_some_and(|keyring| self.workload.can_sign(keyring, &ca.0))
     }
 
@@ -150,7 +150,7 @@ impl World {
         let Some(keyring) = &self.machines[host].disk.keyring else { return };
         // Check only the new CA's keys. If a node became a member during the change, the keyring that it received may already lack the old
         // CA's keys.
-        let new = if rotation.stage == Stage::Showing { &replica.state().ca } else { &rotation.ca };
+        let new = if rotation.stage == RotationStage::Showing { &replica.state().ca } else { &rotation.ca };
         // A node that starts again replays its log from the last snapshot, so its keyring may be newer than its state.
         let holds = self.workload.can_sign(keyring, new) || self.workload.is_past(keyring, new);
         assert!(holds, "violation: n{host} has applied {} without the keys of the new CA", replica.applied());
@@ -169,13 +169,13 @@ impl World {
     pub fn rotate_ca(&mut self) {
         let stage = self.leader().and_then(|leader| self.replica(leader)).and_then(|r| r.state().rotation.as_ref()).map(|r| r.stage);
         let op = match stage {
-            Some(from) => Op::Command(Command::CaAdvance { from, force: false }),
+            Some(from) => WriteOp::Command(Command::CaAdvance { from, force: false }),
             None => {
                 let (ca, ca_key) = (self.rng.bytes(64), self.rng.bytes(48));
                 self.workload.ca_keys.push((ca.clone(), ca_key.clone()));
                 self.counts.add(Count::RotationsAsked);
                 self.change_admins();
-                Op::CaRotate(Box::new(NextKeys { ca, ca_key, join_key: self.rng.bytes(32), term: 0 }))
+                WriteOp::CaRotate(Box::new(NextCaKeys { ca, ca_key, join_key: self.rng.bytes(32), term: 0 }))
             }
         };
         self.workload.admin.todo.push_back(op);
@@ -185,13 +185,13 @@ impl World {
     fn change_admins(&mut self) {
         let number = self.workload.ca_keys.len() as u8;
         let issue = |name: &str, key: u8| {
-            let by = Issuer::Socket(NodeId(1));
-            Op::Command(Command::AdminIssue { name: format!("{name} {number}"), key: PublicKey(vec![key; 32]), by, scope: None })
+            let by = CertificateRequester::Socket(NodeId(1));
+            WriteOp::Command(Command::AdminIssue { name: format!("{name} {number}"), key: PublicKey(vec![key; 32]), by, scope: None })
         };
         let ops = [
             issue("admin", number),
             issue("guest", 255 - number),
-            Op::Command(Command::AdminRevoke { name: format!("guest {number}"), last: false }),
+            WriteOp::Command(Command::AdminRevoke { name: format!("guest {number}"), last: false }),
         ];
         self.workload.admin.todo.extend(ops);
     }
@@ -204,14 +204,14 @@ impl World {
         if let Some(rotation) = &state.rotation {
             let (stage, waits) = (rotation.stage, state.ca_waits_for());
             if waits.is_empty() && self.workload.admin_is_idle() {
-                self.workload.admin.todo.push_back(Op::Command(Command::CaAdvance { from: stage, force: false }));
+                self.workload.admin.todo.push_back(WriteOp::Command(Command::CaAdvance { from: stage, force: false }));
             }
             return Some(format!("the CA is being replaced ({}), waiting for {waits:?}", stage.as_str()));
         }
         for node in state.nodes.values() {
             let host = self.host_of(node.id)?;
             let machine = &self.machines[host];
-            let alone = machine.certificate_files.known.trusted == [Certificate(state.ca.clone())];
+            let alone = machine.certificate_files.known.trusted == [CaCertificate(state.ca.clone())];
             let signs = machine.disk.keyring.as_ref().is_none_or(|keyring| self.workload.is_of(keyring, &state.ca));
             if machine.admins() != state.authorities().admins.as_ref() {
                 return Some(format!("n{host} does not know which administrators to admit"));
@@ -223,8 +223,8 @@ impl World {
         None
     }
 
-    pub fn count_stage(&mut self, from: Stage) {
-        if from == Stage::Showing {
+    pub fn count_stage(&mut self, from: RotationStage) {
+        if from == RotationStage::Showing {
             self.counts.add(Count::AuthoritiesReplaced);
         }
     }

@@ -18,7 +18,7 @@ use crate::{
 use disco_model::{
     base::ids::RequestId,
     command::Command,
-    query::{Answer, Op, Principal, Query, Request, View, Written},
+    query::{Answer, Principal, Query, QueryResult, Request, WriteOp, WriteResult},
 };
 use std::rc::Rc;
 
@@ -99,8 +99,8 @@ impl World {
         let id = RequestId { client: client as u64 + 1, sequence: self.workload.clients[client].sequence };
         let key = pending.key.clone();
         let request = match &pending.what {
-            What::Write(value) => Request::Write { id, op: Op::Command(Command::KvSet { key, value: value.clone() }) },
-            What::Delete => Request::Write { id, op: Op::Command(Command::KvDelete(key)) },
+            What::Write(value) => Request::Write { id, op: WriteOp::Command(Command::KvSet { key, value: value.clone() }) },
+            What::Delete => Request::Write { id, op: WriteOp::Command(Command::KvDelete(key)) },
             What::Read { stale } => Request::Read { stale: *stale || skips, query: Query::KvGet(key) },
         };
         if matches!(pending.what, What::Read { .. }) {
@@ -174,12 +174,12 @@ impl World {
                 self.counts.add(Count::AckedWrites);
                 Some((pending.what.act(), index))
             }
-            (What::Delete, Some(Answer::Written { index, result: Written::Existed(existed) })) => {
+            (What::Delete, Some(Answer::Written { index, result: WriteResult::Existed(existed) })) => {
                 self.checkers.deleted(&pending.key, index, pending.floor);
                 self.counts.add(Count::AckedDeletes);
                 Some((Act::Delete(Some(existed)), index))
             }
-            (What::Read { stale }, Some(Answer::Read { view: View::Kv { value, version }, index })) => {
+            (What::Read { stale }, Some(Answer::Read { view: QueryResult::Kv { value, version }, index })) => {
                 if *stale {
                     self.checkers.stale_read(&pending.key, value.as_deref(), version);
                     self.counts.add(Count::StaleReads);

@@ -12,7 +12,7 @@ use crate::{
 use disco_model::{
     base::ids::RequestId,
     command::Command,
-    query::{Op, Principal, Request},
+    query::{Principal, Request, WriteOp},
 };
 use std::rc::Rc;
 
@@ -34,7 +34,7 @@ impl World {
         self.note(41, CROWD, || format!("{CROWD} other clients write before client {client} repeats its write"));
         for number in 0..CROWD {
             let id = RequestId { client: FIRST_OF_CROWD + self.id(), sequence: 1 };
-            let op = Op::Command(Command::KvSet { key: KEY.into(), value: number.to_le_bytes().to_vec() });
+            let op = WriteOp::Command(Command::KvSet { key: KEY.into(), value: number.to_le_bytes().to_vec() });
             self.call(Caller::Crowd, Some(leader), Principal::Admin, Rc::new(Body::Ask(Request::Write { id, op })), TAKES_MS);
         }
     }

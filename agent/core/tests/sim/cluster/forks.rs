@@ -13,8 +13,8 @@ use disco_model::{
     base::ids::RequestId,
     cluster::settings::SettingsChange,
     command::Command,
-    io::{Input, Restored},
-    query::{Answer, Op, Request},
+    io::{Input, StoredState},
+    query::{Answer, Request, WriteOp},
 };
 use std::sync::Arc;
 
@@ -156,7 +156,7 @@ pub fn keep_machines() -> Command {
     Command::Configure(SettingsChange { replace_after_ms: Some(3_600_000), ..SettingsChange::default() })
 }
 
-fn has_odd_key(store: &Restored) -> bool {
+fn has_odd_key(store: &StoredState) -> bool {
     let mut parts = store.entries.iter().map(|entry| &entry.bytes).chain(store.snapshot.iter().map(|snapshot| &*snapshot.data));
     parts.any(|bytes| bytes.windows(ODD.len()).any(|window| window == ODD.as_bytes()))
 }
@@ -178,7 +178,7 @@ fn set(key: &str, bytes: usize) -> Command {
 
 fn try_write(world: &mut World, command: Command) -> bool {
     let id = RequestId { client: WRITER, sequence: world.id() };
-    matches!(world.ask(None, Request::Write { id, op: Op::Command(command) }, 300), Some(Answer::Written { .. }))
+    matches!(world.ask(None, Request::Write { id, op: WriteOp::Command(command) }, 300), Some(Answer::Written { .. }))
 }
 
 pub fn write(world: &mut World, command: Command) {

@@ -15,9 +15,9 @@ use crate::{
 use disco_model::{
     base::ids::{NodeId, RequestId},
     cluster::node::Role,
-    command::{Command, Joiner, KINDS_KNOWN},
+    command::{Command, JoiningNode, KINDS_KNOWN},
     machines::instance::InstanceDesired,
-    query::{Op, Principal, Request},
+    query::{Principal, Request, WriteOp},
 };
 use std::{collections::VecDeque, rc::Rc};
 
@@ -82,7 +82,7 @@ impl World {
         let role = if self.rng.chance(700) { Role::Manager } else { Role::Worker };
         let labels = [(OPEN_LABEL.to_owned(), None)].into();
         self.workload.guests.awaited.push_back(guest);
-        self.workload.admin.todo.push_back(Op::TokenCreate { role, ttl_ms: TOKEN_TTL_MS, uses: uses(guest), labels: Some(labels) });
+        self.workload.admin.todo.push_back(WriteOp::TokenCreate { role, ttl_ms: TOKEN_TTL_MS, uses: uses(guest), labels: Some(labels) });
         true
     }
 
@@ -109,7 +109,7 @@ impl World {
         let Some(id) = self.machines.iter().rev().find(|machine| !machine.gone).and_then(|machine| machine.instance.clone()) else {
             return;
         };
-        let op = Op::Command(Command::InstanceSet { id, desired: InstanceDesired::Terminated });
+        let op = WriteOp::Command(Command::InstanceSet { id, desired: InstanceDesired::Terminated });
         let id = RequestId { client: 3_000, sequence: self.id() };
         let to = self.leader();
         let nobody = Caller::Thief { secret: String::new(), key: Vec::new() };
@@ -119,7 +119,7 @@ impl World {
     fn ghost_joins(&mut self, secret: &str, number: u32) {
         self.counts.add(Count::JoinsWithoutMachine);
         let key = self.rng.bytes(32);
-        let node = Joiner {
+        let node = JoiningNode {
             id: NodeId(self.rng.next()),
             name: format!("ghost-{number}"),
             address: format!("10.2.0.{}:5080", number + 1),

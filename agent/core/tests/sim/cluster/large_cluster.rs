@@ -2,7 +2,7 @@
 //! and shrinks. The usual checkers watch, and it must come to rest after each step.
 
 use crate::{counts::Count, options::Options, rng::Rng, trace::Lines, world::World};
-use disco_model::{command::Command, projects::project::Project, query::Op};
+use disco_model::{command::Command, projects::project::ProjectName, query::WriteOp};
 use std::{collections::BTreeMap, time::Instant};
 
 /// In simulated time, for each step.
@@ -42,8 +42,8 @@ fn apply(world: &mut World, size: u32, program: &str) {
     lines.push(format!("large {} a 1 1 0 10 - 300 -", 2 * size - web));
     lines.extend((0..7).map(|number| format!("s{number} {size} a 1 1 0 10 - 300 -")));
     let files = BTreeMap::from([("cluster.js".to_owned(), lines.join(";"))]);
-    world.workload.admin.todo.push_back(Op::Command(Command::ModulesPut(files.clone())));
-    world.workload.folders.insert(Project::FIRST, files);
+    world.workload.admin.todo.push_back(WriteOp::Command(Command::ModulesPut(files.clone())));
+    world.workload.folders.insert(ProjectName::FIRST, files);
 }
 
 fn rest(world: &mut World, step: &str, nodes: u32, tasks: u32) {

@@ -15,7 +15,7 @@ use disco_model::{
     cluster::{notice::Notice, settings::SettingsChange},
     command::Command,
     io::Input,
-    query::{Answer, Op, Query, Request, View},
+    query::{Answer, Query, QueryResult, Request, WriteOp},
 };
 
 const POSTED_WITHIN_MS: u64 = 90_000;
@@ -26,7 +26,7 @@ impl World {
         if self.options.notices {
             let notify = Some("https://example.org/notices".into());
             let change = SettingsChange { notify, ..SettingsChange::default() };
-            self.workload.admin.todo.push_back(Op::Command(Command::Configure(change)));
+            self.workload.admin.todo.push_back(WriteOp::Command(Command::Configure(change)));
         }
     }
 
@@ -52,7 +52,7 @@ impl World {
         let end = self.now + POSTED_WITHIN_MS;
         while self.options.notices {
             self.run_until(self.now + LOOK_EVERY_MS);
-            let Some(Answer::Read { view: View::Status(status), .. }) =
+            let Some(Answer::Read { view: QueryResult::Status(status), .. }) =
                 self.ask(None, Request::Read { stale: false, query: Query::Status }, 4_000)
             else {
                 continue;

@@ -12,10 +12,10 @@ use crate::{
     counts::Count,
     world::{World, disk::Disk},
 };
-use disco_core::logic::raft::Supported;
+use disco_core::logic::raft::SupportedCandidates;
 use disco_model::{
-    io::{Input, Keyring, Restored},
-    query::{ManagerAddress, Report, Request},
+    io::{Input, Keyring, StoredState},
+    query::{ManagerAddress, NodeReport, Request},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ const HEARD_WITHIN_MS: u64 = 2_800;
 /// A copy of a data dir, without tasks and volumes.
 #[derive(Clone)]
 pub struct Backup {
-    store: Restored,
+    store: StoredState,
     keyring: Option<Keyring>,
     seeds: Vec<ManagerAddress>,
 }
@@ -153,7 +153,7 @@ impl World {
 
     /// Decides whether a report is delivered. If the sender is a copy and the receiver cannot know that the original is running, the report
     /// is dropped and the copy is switched off.
-    pub fn report_arrives(&mut self, from: usize, to: usize, report: &Report) -> bool {
+    pub fn report_arrives(&mut self, from: usize, to: usize, report: &NodeReport) -> bool {
         let Some(copy) = self.old_disks.copy.as_ref().filter(|copy| copy.host == from) else {
             return !(self.machines[from].gone && self.is_copy(from));
         };
@@ -197,7 +197,7 @@ impl World {
 
     /// Ends a process with an old or a doubled disk if it is about to vote without having received an answer from the other nodes.
     pub fn end_if_unanswered(&mut self, host: usize) {
-        let votes = |world: &World| world.consensus(host).is_some_and(|consensus| consensus.supported() != Supported::NONE);
+        let votes = |world: &World| world.consensus(host).is_some_and(|consensus| consensus.supported() != SupportedCandidates::NONE);
         if self.old_disks.copy.as_ref().is_some_and(|copy| copy.host == host) && votes(self) {
             self.end_copy();
         }

@@ -14,8 +14,8 @@ use crate::{
 use disco_core::logic::state::State;
 use disco_model::{
     base::ids::NodeId,
-    cluster::recovery::{Survivor, find_survivor},
-    io::{Batch, Input, Seat, SnapshotRecord},
+    cluster::recovery::{SurvivingManager, find_survivor},
+    io::{Input, RaftSeat, SnapshotRecord, StorageBatch},
     machines::instance::InstanceState,
     query::{Answer, Request},
 };
@@ -58,7 +58,7 @@ impl World {
             match self.ask(Some(host), Request::Recover { lost: Vec::new() }, ANSWER_MS) {
                 Some(Answer::Recover(view)) => {
                     let missing: Vec<NodeId> = view.missing.iter().map(|node| node.id).collect();
-                    survivors.push(Survivor { node: view.node, last_term: view.last_term, last_index: view.last_index, missing });
+                    survivors.push(SurvivingManager { node: view.node, last_term: view.last_term, last_index: view.last_index, missing });
                     hosts.push(host);
                 }
                 Some(Answer::Refused { code: "not_a_manager", .. }) => {}
@@ -74,7 +74,7 @@ impl World {
         self.go_on(hosts[place], lost)
     }
 
-    fn choose(&self, survivors: &[Survivor<NodeId>]) -> Option<(usize, Vec<NodeId>)> {
+    fn choose(&self, survivors: &[SurvivingManager<NodeId>]) -> Option<(usize, Vec<NodeId>)> {
         let (newest, lost) = find_survivor(survivors)?;
         if self.mutant == Some(Mutant::ShorterLogRecovered) {
             let shortest = survivors.iter().enumerate().min_by_key(|(_, s)| (s.last_term, s.last_index))?;
@@ -113,8 +113,8 @@ impl World {
     }
 
     /// Called for each batch that a machine writes. If this is the batch with which a survivor continues alone, records the recovery.
-    pub fn sees_batch(&mut self, host: usize, batch: &Batch) {
-        if let (true, Some(Seat::Take(_)), Some(snapshot)) = (self.recovering == Some(host), batch.seat, &batch.snapshot) {
+    pub fn sees_batch(&mut self, host: usize, batch: &StorageBatch) {
+        if let (true, Some(RaftSeat::Take(_)), Some(snapshot)) = (self.recovering == Some(host), batch.seat, &batch.snapshot) {
             self.record_recovery(host, snapshot);
             if self.mutant == Some(Mutant::RecoveredInOldTerms) {
                 self.goes_back_to_old_terms(host, batch.clone());
@@ -124,7 +124,7 @@ impl World {
 
     /// A mutant: the survivor crashes at once. Its disk then has the correct log index for the recovery, but the term from before the
     /// recovery.
-    fn goes_back_to_old_terms(&mut self, host: usize, mut batch: Batch) {
+    fn goes_back_to_old_terms(&mut self, host: usize, mut batch: StorageBatch) {
         if let (Some(snapshot), Some(hard_state)) = (&mut batch.snapshot, &mut batch.hard_state) {
             snapshot.meta = lessen(&snapshot.meta, 3, TERMS_AHEAD).expect("the recovery raised the term");
             *hard_state = lessen(hard_state, 1, TERMS_AHEAD).expect("the recovery raised the term");

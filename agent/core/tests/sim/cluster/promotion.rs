@@ -12,8 +12,8 @@ use crate::{
     history::{LOOK_EVERY_MS, settle},
     world::{Event, World},
 };
-use disco_core::logic::raft::{Consensus, Membership};
-use disco_model::{base::ids::MemberId, cluster::settings::SettingsChange, command::Command, query::Op};
+use disco_core::logic::raft::{Membership, RaftNode};
+use disco_model::{base::ids::MemberId, cluster::settings::SettingsChange, command::Command, query::WriteOp};
 
 const VOTERS: usize = 3;
 /// How long a cluster of one node may take to become a cluster of three voters.
@@ -46,7 +46,7 @@ pub fn manage(world: &mut World, managers: u32) {
         .workload
         .admin
         .todo
-        .push_back(Op::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })));
+        .push_back(WriteOp::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })));
 }
 
 /// Waits until there are three voters and one follower has stored this membership on its disk. Returns the leader, and the other follower,
@@ -102,7 +102,7 @@ fn die(world: &mut World, leader: usize, comes_back: usize) {
 }
 
 pub fn membership(world: &World, host: usize) -> Membership {
-    world.consensus(host).map(Consensus::membership).unwrap_or_default()
+    world.consensus(host).map(RaftNode::membership).unwrap_or_default()
 }
 
 fn seat(world: &World, member: MemberId) -> Option<usize> {

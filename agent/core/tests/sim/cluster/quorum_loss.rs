@@ -15,7 +15,7 @@ use crate::{
     mutants::Mutant,
     world::{Event, World, network::Endpoint},
 };
-use disco_core::logic::raft::{Consensus, Membership};
+use disco_core::logic::raft::{Membership, RaftNode};
 use disco_model::{
     base::{
         ids::{MemberId, RequestId},
@@ -23,7 +23,7 @@ use disco_model::{
     },
     command::Command,
     machines::instance::InstanceState,
-    query::{Answer, Op, Request},
+    query::{Answer, Request, WriteOp},
 };
 
 /// How long the survivors stay without a majority before the user acts: minimum and maximum. If a survivor is the leader, it steps down
@@ -203,7 +203,7 @@ fn lose(world: &mut World, host: usize, for_ever: bool) {
     // the recovery may have removed the node already.
     if world.machines[host].instance.is_none() {
         let node = world.machines[host].identity.node.to_string();
-        world.workload.admin.todo.push_back(Op::NodeRemove(node));
+        world.workload.admin.todo.push_back(WriteOp::NodeRemove(node));
     }
     if let Some(id) = world.machines[host].instance.clone() {
         world.cloud.set(&id, InstanceState::Terminated);
@@ -234,12 +234,12 @@ fn stays_silent(world: &mut World, loss: &Loss) -> bool {
 
 fn refuses(world: &mut World, host: usize, loss: &Loss) {
     let Some(replica) = world.replica(host).filter(|replica| replica.applied() > 0) else { return };
-    let group = replica.consensus().map(Consensus::membership).unwrap_or_default();
+    let group = replica.consensus().map(RaftNode::membership).unwrap_or_default();
     let node = |member: &MemberId| replica.state().node_of_member(*member).map(|node| (node.id, node.name.clone()));
     let is_away = |id| loss.away.iter().any(|away| world.machines[*away].identity.node == id);
     let missing: Vec<String> = group.voters.iter().filter_map(node).filter(|(id, _)| is_away(*id)).map(|(_, name)| name).collect();
     let id = RequestId { client: ASKER + host as u64, sequence: 1 };
-    let op = Op::Command(Command::KvSet { key: "refused".into(), value: b"no".to_vec() });
+    let op = WriteOp::Command(Command::KvSet { key: "refused".into(), value: b"no".to_vec() });
     match world.ask(Some(host), Request::Write { id, op }, ANSWER_MS) {
         Some(Answer::Unavailable { why }) => {
             let unnamed = missing.iter().find(|name| !why.contains(name.as_str()));

@@ -12,8 +12,8 @@ use crate::{
 };
 use disco_model::{
     base::ids::NodeId,
-    io::{Input, Obstacle},
-    query::{Answer, Op, Query, Request, View},
+    io::{Input, UnreachableCause},
+    query::{Answer, Query, QueryResult, Request, WriteOp},
 };
 
 /// The other nodes must come to rest within this time. It is this long because a lost or unreachable voter can keep its seat for up to
@@ -78,7 +78,7 @@ impl World {
     pub fn remove_gone_nodes(&mut self) {
         let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return };
         let gone = self.machines.iter().filter(|machine| machine.gone && machine.instance.is_none()).map(|machine| machine.identity.node);
-        let ops: Vec<Op> = gone.filter(|node| state.is_lost(*node)).map(|node| Op::NodeRemove(node.to_string())).collect();
+        let ops: Vec<WriteOp> = gone.filter(|node| state.is_lost(*node)).map(|node| WriteOp::NodeRemove(node.to_string())).collect();
         if self.workload.admin_is_idle() {
             self.workload.admin.todo.extend(ops);
         }
@@ -94,8 +94,8 @@ impl World {
         };
         let obstacle = match there.filter(is_open) {
             Some(there) if self.machines[there].identity.node == node => None,
-            Some(_) => Some(Obstacle::OtherNode),
-            None => Some(Obstacle::NoConnection),
+            Some(_) => Some(UnreachableCause::OtherNode),
+            None => Some(UnreachableCause::NoConnection),
         };
         let obstacle = obstacle.filter(|_| self.mutant != Some(Mutant::NeverUnreachable));
         if obstacle.is_some() {
@@ -135,7 +135,7 @@ pub fn play_in(world: &mut World) {
 /// True unless the leader's status reports this machine's node as unreachable, and for a manager as a problem too.
 fn is_green(world: &mut World, host: usize) -> bool {
     let node = world.machines[host].identity.node;
-    let Some(Answer::Read { view: View::Status(status), .. }) =
+    let Some(Answer::Read { view: QueryResult::Status(status), .. }) =
         world.ask(None, Request::Read { stale: false, query: Query::Status }, 4_000)
     else {
         return true;

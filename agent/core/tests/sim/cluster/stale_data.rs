@@ -14,7 +14,7 @@ use disco_model::{
     base::ids::RequestId,
     cluster::node::Role,
     command::Command,
-    query::{Answer, Op, Query, Request, View},
+    query::{Answer, Query, QueryResult, Request, WriteOp},
 };
 
 const ANSWER_MS: u64 = 4_000;
@@ -63,7 +63,7 @@ pub fn disks_go_back(world: &mut World) {
     }
     settle(world);
     let answer = world.ask(None, Request::Read { stale: true, query: Query::KvGet(KEY.into()) }, ANSWER_MS);
-    if let Some(Answer::Read { view: View::Kv { value, .. }, .. }) = answer {
+    if let Some(Answer::Read { view: QueryResult::Kv { value, .. }, .. }) = answer {
         assert!(value == Some(vec![2]), "violation: old disks caused the loss of an acknowledged write");
     }
     history::close(world);
@@ -157,14 +157,16 @@ fn knows(world: &World, host: usize, other: usize) -> bool {
 
 fn write(world: &mut World, number: u8) -> bool {
     let id = RequestId { client: WRITER, sequence: number.into() };
-    let op = Op::Command(Command::KvSet { key: KEY.into(), value: vec![number] });
+    let op = WriteOp::Command(Command::KvSet { key: KEY.into(), value: vec![number] });
     matches!(world.ask(None, Request::Write { id, op }, ANSWER_MS), Some(Answer::Written { .. }))
 }
 
 /// Whether the status of this machine has a problem whose text contains `words`.
 pub fn names(world: &mut World, host: usize, words: &str) -> bool {
     match world.ask(Some(host), Request::Read { stale: true, query: Query::Status }, ANSWER_MS) {
-        Some(Answer::Read { view: View::Status(status), .. }) => status.problem_texts().iter().any(|problem| problem.contains(words)),
+        Some(Answer::Read { view: QueryResult::Status(status), .. }) => {
+            status.problem_texts().iter().any(|problem| problem.contains(words))
+        }
         _ => false,
     }
 }

@@ -17,7 +17,7 @@ use disco_model::{
     cluster::node::{NodeState, Role},
     command::{Command, Proposal},
     machines::instance::{EndReason, InstanceDesired, InstanceState},
-    query::{Op, Principal, Request},
+    query::{Principal, Request, WriteOp},
 };
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -65,8 +65,8 @@ impl Times {
     }
 }
 
-pub fn expires_soon(op: &Op) -> bool {
-    matches!(op, Op::TokenCreate { ttl_ms: SHORT_TTL_MS, .. })
+pub fn expires_soon(op: &WriteOp) -> bool {
+    matches!(op, WriteOp::TokenCreate { ttl_ms: SHORT_TTL_MS, .. })
 }
 
 impl World {
@@ -202,7 +202,7 @@ impl World {
     // ---- tokens that expire
 
     pub fn ask_for_short_token(&mut self) {
-        self.workload.admin.todo.push_back(Op::TokenCreate { role: Role::Worker, ttl_ms: SHORT_TTL_MS, uses: 9, labels: None });
+        self.workload.admin.todo.push_back(WriteOp::TokenCreate { role: Role::Worker, ttl_ms: SHORT_TTL_MS, uses: 9, labels: None });
     }
 
     pub fn short_token_made(&mut self, token: &str) {

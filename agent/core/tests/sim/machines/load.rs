@@ -12,8 +12,8 @@ use disco_model::{
     cluster::settings::SettingsChange,
     command::Command,
     io::Input,
-    machines::load::{Counters, NodeRange, NodeRangeChange, ReplicaRange},
-    network::public::{Public, PublicName},
+    machines::load::{LoadCounters, NodeRange, NodeRangeChange, ReplicaRange},
+    network::public::{PublicName, PublicSpec},
     services::service::{Replicas, ServiceSpec},
 };
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ const BUSY_US_A_REQUEST: u64 = 10_000;
 pub struct Visitors {
     per_second: u64,
     /// By host. All visitors come to the first one.
-    counters: BTreeMap<usize, Counters>,
+    counters: BTreeMap<usize, LoadCounters>,
     counted_at: u64,
     /// The nodes work, but do not answer when they are asked for their counters.
     are_uncounted: bool,
@@ -48,10 +48,10 @@ impl World {
         let answer = |(node, _): (NodeId, String)| {
             let counters = match self.host_of(node).filter(|host| self.replica(*host).is_some() && !self.visitors.are_uncounted) {
                 Some(host) => self.visitors.counters.get(&host).cloned().unwrap_or_default(),
-                None if self.mutant == Some(Mutant::SilentNodeIsIdle) => Counters::default(),
+                None if self.mutant == Some(Mutant::SilentNodeIsIdle) => LoadCounters::default(),
                 None => return None,
             };
-            Some((node, Counters { at_ms: self.now, ..counters }))
+            Some((node, LoadCounters { at_ms: self.now, ..counters }))
         };
         let input = Input::Measured { id, nodes: asked.into_iter().filter_map(answer).collect() };
         self.later((1, 200), Event::Tell { host, life: Some(life), input });
@@ -105,7 +105,7 @@ pub fn services(text: &str) -> Option<BTreeMap<String, ServiceSpec>> {
     let web = ServiceSpec {
         command: vec![program.into()],
         replicas,
-        public: Some(Box::new(Public { names, ..Public::default() })),
+        public: Some(Box::new(PublicSpec { names, ..PublicSpec::default() })),
         ..db.clone()
     };
     Some([("db".into(), db), ("web".into(), web)].into())

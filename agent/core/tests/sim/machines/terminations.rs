@@ -15,8 +15,8 @@ use disco_model::{
     base::ids::{MemberId, NodeId, OperationId},
     cluster::{
         node::{NodeRecord, NodeState, Role},
-        notice::Posted,
-        token::Credential,
+        notice::PostedProblems,
+        token::JoinCredential,
     },
     command::{Command, Proposal},
     machines::instance::{InstanceDesired, InstanceRecord, InstanceState},
@@ -57,7 +57,7 @@ impl Machines {
     }
 
     /// The problems that were posted, and the term of the leader that recorded this.
-    pub fn noticed(&self) -> (Option<&Posted>, u64) {
+    pub fn noticed(&self) -> (Option<&PostedProblems>, u64) {
         (self.state.as_ref().and_then(|state| state.noticed.as_ref()), self.noticed_term)
     }
 
@@ -178,7 +178,7 @@ fn judge(before: &Before, after: &State, entry: &Entry, cloud: &Cloud, exact: bo
         // Until an upgrade is finished, both builds behave like the older one.
         _ if !after.allows(6) => {}
         Command::InstanceSeen { operation, .. } => check_refusal(before, after, *operation, cloud),
-        Command::Join { credential: Credential::Token(_), node } => check_claims(after.nodes.get(&node.id)),
+        Command::Join { credential: JoinCredential::Token(_), node } => check_claims(after.nodes.get(&node.id)),
         _ => {}
     }
 }

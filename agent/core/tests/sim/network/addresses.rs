@@ -5,14 +5,14 @@ use disco_core::logic::state::State;
 use disco_model::{
     base::ids::NodeId,
     command::{Command, ProjectChange},
-    network::table::{Address, Attachment},
+    network::table::{Ipv4Address, NetworkAttachment},
     services::task::{TaskNumber, TaskOrder},
 };
 use std::collections::BTreeSet;
 
 /// Every fourth machine lacks a TUN device.
-pub fn attachment(host: usize, order: &TaskOrder) -> Option<Attachment> {
-    order.address.map(|_| if host % 4 == 3 { Attachment::Proxied } else { Attachment::Routed })
+pub fn attachment(host: usize, order: &TaskOrder) -> Option<NetworkAttachment> {
+    order.address.map(|_| if host % 4 == 3 { NetworkAttachment::Proxied } else { NetworkAttachment::Routed })
 }
 
 /// If the command changes only links: the service's attached tasks that no update is replacing. The command must keep all of them, unless
@@ -84,9 +84,9 @@ impl World {
                         .iter()
                         .any(|seat| (seat.task, seat.node, Some(seat.address)) == (task.number, node, task.address))
                 };
-                let routed =
-                    all().filter(|(_, host, task)| task.service == to.service && attachment(*host, task) == Some(Attachment::Routed));
-                let takers: BTreeSet<Address> = routed.filter_map(|(_, _, task)| task.address).collect();
+                let routed = all()
+                    .filter(|(_, host, task)| task.service == to.service && attachment(*host, task) == Some(NetworkAttachment::Routed));
+                let takers: BTreeSet<Ipv4Address> = routed.filter_map(|(_, _, task)| task.address).collect();
                 let leads_there = takers == table.members[&to.service].takers.iter().copied().collect();
                 if !(leads_there
                     && has_seat(from, from_node)

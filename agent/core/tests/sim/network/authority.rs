@@ -16,15 +16,15 @@ use crate::{
 };
 use disco_core::logic::{
     plan::renewal_ms,
-    state::{Outcome, State},
+    state::{CommandOutcome, State},
 };
 use disco_model::{
     base::limits::CERTIFICATES_PER_NAME_MAX,
     command::Proposal,
     io::Input,
     network::{
-        certificate::{CertificateAuthority, CertificateCall, CertificateRecord, Certified},
-        public::{Public, PublicName},
+        certificate::{CertificateAuthority, CertificateCall, CertificateRecord, CertificateResult},
+        public::{PublicName, PublicSpec},
     },
     projects::{script::Declaration, secret::SecretValue},
 };
@@ -73,13 +73,13 @@ pub fn declare(declaration: &mut Declaration) {
     for (service, host) in NAMES {
         if let Some(spec) = declaration.services.get_mut(service) {
             let names = vec![PublicName { host: host.into(), path: "/".into() }];
-            spec.public = Some(Box::new(Public { names, ..Public::default() }));
+            spec.public = Some(Box::new(PublicSpec { names, ..PublicSpec::default() }));
         }
     }
 }
 
 /// A mutant: applies a command, and then forgets which certificates were issued.
-pub fn apply_and_forget_certificates(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+pub fn apply_and_forget_certificates(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
     let outcome = state.apply(index, term, proposal);
     let records = state.certificates.iter_mut().flat_map(|certificates| certificates.by_name.values_mut());
     records.for_each(|record| {
@@ -100,7 +100,7 @@ impl World {
     pub fn authority_hears(&mut self, host: usize, life: u64, id: u64, call: CertificateCall) {
         let (name, outcome) = match call {
             CertificateCall::MakeAccount => {
-                (String::new(), Certified::AccountMade { key: self.certificate_key("account"), thumbprint: "thumb".into() })
+                (String::new(), CertificateResult::AccountMade { key: self.certificate_key("account"), thumbprint: "thumb".into() })
             }
             CertificateCall::Order { name, authority, .. } => {
                 let outcome = self.begin_order(host, &name, authority.url);
@@ -110,9 +110,9 @@ impl World {
                 let outcome = self.go_on_with(host, &name, &url, key);
                 (name, outcome)
             }
-            CertificateCall::Ask { name, .. } => (name, Certified::Advised { renew_from_ms: None }),
+            CertificateCall::Ask { name, .. } => (name, CertificateResult::Advised { renew_from_ms: None }),
             CertificateCall::Read { name, source, .. } => {
-                (name, Certified::Unusable { source, why: "the simulator has no certificates".into() })
+                (name, CertificateResult::Unusable { source, why: "the simulator has no certificates".into() })
             }
         };
         let answered = self.now + self.authority.rng.between(1, 100);
@@ -129,13 +129,13 @@ impl World {
         self.authority.rng.chance(rate)
     }
 
-    fn begin_order(&mut self, host: usize, name: &str, authority: String) -> Certified {
+    fn begin_order(&mut self, host: usize, name: &str, authority: String) -> CertificateResult {
         if self.has_trouble(2) {
-            return Certified::NotNow { why: format!("DNS has no address for {name}"), wait_ms: None };
+            return CertificateResult::NotNow { why: format!("DNS has no address for {name}"), wait_ms: None };
         }
         if self.has_trouble(3) {
             self.counts.add(Count::OrdersRefused);
-            return Certified::Refused { why: "too many requests".into(), wait_ms: Some(1_500) };
+            return CertificateResult::Refused { why: "too many requests".into(), wait_ms: Some(1_500) };
         }
         let key = self.certificate_key(name);
         self.counts.add(Count::CertificatesOrdered);
@@ -151,10 +151,10 @@ impl World {
         if self.mutant == Some(Mutant::IssuedBeforeStored) {
             self.issue(&url);
         }
-        Certified::Ordered { authority, url, key }
+        CertificateResult::Ordered { authority, url, key }
     }
 
-    fn go_on_with(&mut self, host: usize, name: &str, url: &str, key: Option<SecretValue>) -> Certified {
+    fn go_on_with(&mut self, host: usize, name: &str, url: &str, key: Option<SecretValue>) -> CertificateResult {
         if self.has_trouble(8) && self.authority.orders.remove(url).is_some() {
             self.counts.add(Count::OrdersForgotten);
         }
@@ -162,39 +162,39 @@ impl World {
         let refuses = self.has_trouble(6);
         let healed = self.options.authority_trouble == 0;
         let Some(order) = self.authority.orders.get_mut(url) else {
-            return Certified::Refused { why: "no such order".into(), wait_ms: None };
+            return CertificateResult::Refused { why: "no such order".into(), wait_ms: None };
         };
         assert_eq!(order.name, name, "violation: the order {url} is for another name");
         if order.host != host {
             self.counts.add(Count::OrdersTakenOver);
             if self.mutant == Some(Mutant::OrderForgotten) {
-                return Certified::Refused { why: "no such order".into(), wait_ms: None };
+                return CertificateResult::Refused { why: "no such order".into(), wait_ms: None };
             }
         }
         if !order.is_ready {
             if is_slow {
-                return Certified::Pending { wait_ms: None };
+                return CertificateResult::Pending { wait_ms: None };
             }
             if refuses {
                 self.counts.add(Count::OrdersRefused);
                 self.authority.orders.remove(url);
-                return Certified::Refused { why: "wrong answer to the challenge".into(), wait_ms: None };
+                return CertificateResult::Refused { why: "wrong answer to the challenge".into(), wait_ms: None };
             }
             order.is_ready = true;
         }
-        let Some(key) = key else { return Certified::Ready };
+        let Some(key) = key else { return CertificateResult::Ready };
         assert!(order.key == key, "violation: the order {url} was continued with a different key");
         if order.issued_at.is_none() {
             self.issue(url);
             if is_slow {
-                return Certified::Pending { wait_ms: Some(800) };
+                return CertificateResult::Pending { wait_ms: Some(800) };
             }
         }
         let order = self.authority.orders.get_mut(url).expect("it was found above");
         order.was_fetched = true;
         let from_ms = wall(order.issued_at.expect("it was issued above"), 0);
         let until_ms = from_ms + if healed { LONG_LIFE_MS } else { LIFE_MS };
-        Certified::Issued { chain: format!("certificate {url}"), from_ms, until_ms }
+        CertificateResult::Issued { chain: format!("certificate {url}"), from_ms, until_ms }
     }
 
     fn issue(&mut self, url: &str) {

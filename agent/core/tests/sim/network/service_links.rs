@@ -12,13 +12,13 @@ use disco_core::logic::state::State;
 use disco_model::{
     base::ids::NodeId,
     command::Command,
-    network::link::{Caller, LinkTable},
+    network::link::{AllowedCaller, LinkTable},
     projects::{
         change::{LinkTarget, ProjectChange},
-        project::Project,
+        project::ProjectName,
         script::Declaration,
     },
-    query::Op,
+    query::WriteOp,
     services::{
         service::single_of,
         task::{TaskNumber, TaskOrder},
@@ -44,7 +44,7 @@ pub fn declare(declaration: &mut Declaration) {
 }
 
 /// Whether simulated scripts can declare this link. Both names are full names.
-fn is_ever_declared(caller: &Caller) -> bool {
+fn is_ever_declared(caller: &AllowedCaller) -> bool {
     // A service created by `disco run` has the same links as the declared service from which it was derived.
     let short = |name: &str| single_of(name).unwrap_or(name).rsplit('/').next().unwrap_or_default().to_owned();
     let project = |name: &str| name.rsplit_once('/').map(|(project, _)| project.to_owned());
@@ -59,7 +59,7 @@ impl World {
         let (service, target) = LINKS[0];
         let links = [(target.into(), self.rng.chance(500).then(|| LinkTarget { service: target.into(), port: None }))].into();
         let change = ProjectChange::Links { service: service.into(), links };
-        self.workload.admin.todo.push_back(Op::Command(Command::Project { project: Project::FIRST, change }));
+        self.workload.admin.todo.push_back(WriteOp::Command(Command::Project { project: ProjectName::FIRST, change }));
     }
 
     /// Checks and stores a new table that the daemon sends to the process `discod links`.
@@ -84,8 +84,9 @@ impl World {
                 }
             }
             Some(Mutant::CallersOfRemovedLinks) => {
-                let is_known = |caller: &Caller| table.callers.iter().any(|c| (&c.service, &c.target) == (&caller.service, &caller.target));
-                let earlier: Vec<Caller> = before.callers.into_iter().filter(|caller| !is_known(caller)).collect();
+                let is_known =
+                    |caller: &AllowedCaller| table.callers.iter().any(|c| (&c.service, &c.target) == (&caller.service, &caller.target));
+                let earlier: Vec<AllowedCaller> = before.callers.into_iter().filter(|caller| !is_known(caller)).collect();
                 table.callers.extend(earlier);
             }
             _ => {}

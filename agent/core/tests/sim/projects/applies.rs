@@ -9,15 +9,15 @@ use crate::{
     projects::{scripts::DECLARED, secrets::marked},
     world::World,
 };
-use disco_core::logic::seal::Sealer;
+use disco_core::logic::seal::SecretCipher;
 use disco_model::{
     base::codec,
     projects::{
-        project::Project,
+        project::ProjectName,
         secret::{SecretName, SecretValue},
-        version::{Draft, StackSecret},
+        version::{StackSecret, VersionDraft},
     },
-    query::Op,
+    query::WriteOp,
 };
 
 /// In the text of a script, the number of its apply follows this.
@@ -28,17 +28,21 @@ const CRASH_CHANCE: u64 = 150;
 
 impl World {
     pub fn apply_with_secret(&mut self) {
-        let (mut files, number) = (self.write_modules(true, &Project::FIRST), self.id());
+        let (mut files, number) = (self.write_modules(true, &ProjectName::FIRST), self.id());
         files.values_mut().for_each(|text| *text += &format!("{NUMBER}{number}"));
         let value = SecretValue::new(marked(SECRET, number).into());
         if self.mutant == Some(Mutant::SecretsBeforeTheirVersion) {
-            self.workload.admin.todo.push_back(Op::SecretSet { project: Project::FIRST, name: SECRET.into(), value: value.clone() });
+            self.workload.admin.todo.push_back(WriteOp::SecretSet {
+                project: ProjectName::FIRST,
+                name: SECRET.into(),
+                value: value.clone(),
+            });
         }
         let secrets = [(SECRET.to_owned(), StackSecret { stack: "lab".into(), value })].into();
-        self.workload
-            .admin
-            .todo
-            .push_back(Op::Apply { project: Project::FIRST, draft: Box::new(Draft { files, secrets, ..Draft::default() }) });
+        self.workload.admin.todo.push_back(WriteOp::Apply {
+            project: ProjectName::FIRST,
+            draft: Box::new(VersionDraft { files, secrets, ..VersionDraft::default() }),
+        });
     }
 
     pub fn maybe_crash_inside_apply(&mut self, host: usize) {
@@ -52,11 +56,11 @@ impl World {
 
     pub fn check_apply_is_whole(&mut self, host: usize) {
         let (Some(replica), Some(keyring)) = (self.replica(host), &self.machines[host].disk.keyring) else { return };
-        let declared = replica.state().key(&Project::FIRST, DECLARED).and_then(|record| str::from_utf8(&record.value).ok());
+        let declared = replica.state().key(&ProjectName::FIRST, DECLARED).and_then(|record| str::from_utf8(&record.value).ok());
         let Some(number) = declared.and_then(|text| text.split_once(NUMBER)?.1.parse().ok()) else { return };
-        let name = SecretName::new(Project::FIRST, SECRET);
+        let name = SecretName::new(ProjectName::FIRST, SECRET);
         let record = replica.state().secrets.as_ref().and_then(|secrets| secrets.get(&name));
-        let value = record.and_then(|record| Sealer::new(&keyring.secrets_key).open(&codec::encode(&name), &record.sealed));
+        let value = record.and_then(|record| SecretCipher::new(&keyring.secrets_key).open(&codec::encode(&name), &record.sealed));
         assert!(value == Some(marked(SECRET, number).into()), "violation: n{host} has the services of apply {number} without its secret");
         self.counts.add(Count::AppliesWhole);
     }

@@ -18,13 +18,13 @@ use disco_model::{
     command::{Command, ProjectChange},
     io::Input,
     projects::{
-        project::Project,
-        script::{Declaration, Hook, Registration, RegistrationKind, ScriptCall, ScriptReport},
+        project::ProjectName,
+        script::{Declaration, HookRegistration, RegistrationKind, ScriptCall, ScriptHook, ScriptReport},
     },
-    query::{Answer, Op, Principal, Request},
+    query::{Answer, Principal, Request, WriteOp},
     services::{
-        container::{ContainerSpec, Image, LocalFiles, Mount, MountSource, Packed},
-        service::{PortSpec, Replicas, ServiceSpec, Update},
+        container::{ContainerSpec, Image, LocalFiles, Mount, MountSource, PackedContent},
+        service::{PortSpec, Replicas, ServiceSpec, UpdateSpec},
     },
 };
 use std::{collections::BTreeMap, rc::Rc};
@@ -45,7 +45,7 @@ const REGISTERED: [Count; 3] = [Count::TimersFired, Count::EventsHeard, Count::K
 /// Generates random modules. If `wild` is set, services may get a program that always fails. Otherwise all services get the program
 /// `final`, which differs from the programs in all earlier modules. If `containers` is set, some services have an image, and some of those
 /// services also have volumes.
-fn write(rng: &mut Rng, wild: bool, project: &Project, containers: bool) -> BTreeMap<String, String> {
+fn write(rng: &mut Rng, wild: bool, project: &ProjectName, containers: bool) -> BTreeMap<String, String> {
     let mut lines = Vec::new();
     // Only the first project has the service `all`, because it uses a fixed port.
     let names: &[&str] = if project.is_first() { &["web", "db", "all"] } else { &["web", "db"] };
@@ -85,7 +85,7 @@ fn container(rng: &mut Rng) -> String {
 fn read_container(text: &str) -> Option<Box<ContainerSpec>> {
     let mut parts = text.split(',').map(str::to_owned);
     let image = Image { name: parts.next().filter(|name| name != NO_CONTAINER)?, digest: None };
-    let packed = Some(Packed { image: Digest::new([1; 32]), layer: Digest::new([2; 32]) });
+    let packed = Some(PackedContent { image: Digest::new([1; 32]), layer: Digest::new([2; 32]) });
     let source = |name: String| match name.as_bytes()[0] {
         b'/' => MountSource::Node(name),
         b'.' => MountSource::Local(LocalFiles { packed, ..LocalFiles::new(name) }),
@@ -108,7 +108,7 @@ fn declaration(text: &str) -> Declaration {
         // Only the service `all` has a fixed port, because it never has two copies on one node.
         let ports =
             if name == "all" { vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None, scope: None }] } else { Vec::new() };
-        let update = Update {
+        let update = UpdateSpec {
             shares_data: None,
             written_rollback: None,
             start_first: order == "1",
@@ -127,7 +127,7 @@ fn declaration(text: &str) -> Declaration {
 }
 
 impl World {
-    pub fn write_modules(&mut self, wild: bool, project: &Project) -> BTreeMap<String, String> {
+    pub fn write_modules(&mut self, wild: bool, project: &ProjectName) -> BTreeMap<String, String> {
         write(&mut self.rng, wild, project, self.options.containers)
     }
 
@@ -135,11 +135,11 @@ impl World {
         self.note(45, host as u64, || format!("n{host} script {:?} in term {}", call.hook, call.term));
         self.counts.add(Count::ScriptCalls);
         self.counts.add(match &call.hook {
-            Hook::Configure => Count::Configured,
-            Hook::Leader => Count::LeaderHooks,
-            Hook::Follower => Count::FollowerHooks,
-            Hook::Eval { .. } => Count::Evaluated,
-            Hook::Registered { number, .. } => REGISTERED[*number as usize],
+            ScriptHook::Configure => Count::Configured,
+            ScriptHook::Leader => Count::LeaderHooks,
+            ScriptHook::Follower => Count::FollowerHooks,
+            ScriptHook::Eval { .. } => Count::Evaluated,
+            ScriptHook::Registered { number, .. } => REGISTERED[*number as usize],
         });
         let project = call.project.clone();
         let generation = self.generation(host, &project);
@@ -149,7 +149,7 @@ impl World {
             Err("Error: by chance, at cluster.js:1".to_string())
         } else {
             Ok(match &call.hook {
-                Hook::Configure => {
+                ScriptHook::Configure => {
                     let mut declared = declaration(&text);
                     if self.options.secrets && project.is_first() {
                         crate::projects::secrets::declare(&mut declared);
@@ -174,11 +174,11 @@ impl World {
                     }
                     ScriptReport { declared: Some(declared), registrations: registrations(), ..ScriptReport::default() }
                 }
-                Hook::Eval { expression } => ScriptReport { value: expression.clone(), ..ScriptReport::default() },
+                ScriptHook::Eval { expression } => ScriptReport { value: expression.clone(), ..ScriptReport::default() },
                 _ => ScriptReport::default(),
             })
         };
-        if matches!(call.hook, Hook::Leader | Hook::Registered { .. } | Hook::Follower) && !self.workload.quiet {
+        if matches!(call.hook, ScriptHook::Leader | ScriptHook::Registered { .. } | ScriptHook::Follower) && !self.workload.quiet {
             self.write_fenced(host, call.term, call.project);
         }
         let takes = if self.rng.chance(50) { 3_000 } else { 50 };
@@ -186,47 +186,49 @@ impl World {
     }
 
     /// Ends the executors of one project, or of all projects.
-    pub fn script_ends(&mut self, host: usize, project: Option<Project>) {
-        let ended = project.map_or_else(|| vec![Project::FIRST, second()], |project| vec![project]);
+    pub fn script_ends(&mut self, host: usize, project: Option<ProjectName>) {
+        let ended = project.map_or_else(|| vec![ProjectName::FIRST, second()], |project| vec![project]);
         for project in ended {
             *self.machines[host].executors.entry(project).or_default() += 1;
         }
     }
 
-    fn generation(&self, host: usize, project: &Project) -> u64 {
+    fn generation(&self, host: usize, project: &ProjectName) -> u64 {
         self.machines[host].executors.get(project).copied().unwrap_or_default()
     }
 
-    pub fn scripted(&mut self, host: usize, project: &Project, generation: u64, input: Input) {
+    pub fn scripted(&mut self, host: usize, project: &ProjectName, generation: u64, input: Input) {
         if generation == self.generation(host, project) {
             self.input(host, input);
         }
     }
 
-    fn write_fenced(&mut self, host: usize, term: u64, project: Project) {
+    fn write_fenced(&mut self, host: usize, term: u64, project: ProjectName) {
         let late = if self.rng.chance(300) { 6_000 } else { 20 };
         self.later((1, late), Event::FencedWrite { host, term, project });
     }
 
     /// Sends a hook's write from the executor to the daemon on the same machine, even if another node has become the leader in the
     /// meantime.
-    pub fn fenced_write(&mut self, host: usize, term: u64, project: Project) {
+    pub fn fenced_write(&mut self, host: usize, term: u64, project: ProjectName) {
         if self.workload.quiet {
             return;
         }
         let id = RequestId { client: 2_000 + host as u64, sequence: self.id() };
         let dice = if self.workload.patient { 99 } else { self.rng.below(100) };
         let op = match dice {
-            0..8 => Op::Command(Command::ServiceScale { name: project.full_name("web"), replicas: changes::copies(&mut self.rng) as u32 }),
+            0..8 => {
+                WriteOp::Command(Command::ServiceScale { name: project.full_name("web"), replicas: changes::copies(&mut self.rng) as u32 })
+            }
             8..14 => {
                 let spec = ServiceSpec { command: vec!["x".into()], replicas: Replicas::Count(1), ..ServiceSpec::default() };
                 let change = ProjectChange::ServiceSet { name: project.full_name(EXTRA), spec: Box::new(spec) };
-                Op::Command(Command::Project { project: project.clone(), change })
+                WriteOp::Command(Command::Project { project: project.clone(), change })
             }
-            14..18 => Op::Command(Command::ServiceRemove(project.full_name(EXTRA))),
+            14..18 => WriteOp::Command(Command::ServiceRemove(project.full_name(EXTRA))),
             _ => {
                 let change = ProjectChange::KvSet { key: FENCED.into(), value: term.to_string().into_bytes() };
-                Op::Command(Command::Project { project: project.clone(), change })
+                WriteOp::Command(Command::Project { project: project.clone(), change })
             }
         };
         let principal = if self.mutant == Some(Mutant::StaleTermScriptCommandAccepted) {
@@ -252,8 +254,8 @@ impl World {
     pub fn ask_script(&mut self) {
         let to = self.any_host();
         let request = match self.rng.below(2) {
-            0 => Request::Eval { project: Project::FIRST, expression: "1 + 1".into() },
-            _ => Request::Plan { project: Project::FIRST, of: self.write_modules(true, &Project::FIRST).into() },
+            0 => Request::Eval { project: ProjectName::FIRST, expression: "1 + 1".into() },
+            _ => Request::Plan { project: ProjectName::FIRST, of: self.write_modules(true, &ProjectName::FIRST).into() },
         };
         self.counts.add(Count::ScriptAsked);
         self.call(Caller::Onlooker, to, Principal::Admin, Rc::new(Body::Ask(request)), 8_000);
@@ -272,11 +274,11 @@ impl World {
     }
 }
 
-fn registrations() -> Vec<Registration> {
+fn registrations() -> Vec<HookRegistration> {
     let kinds = [
         RegistrationKind::Every { interval_ms: 900 },
         RegistrationKind::On { event: "task.exited".into() },
         RegistrationKind::Key { name: WATCHED.into() },
     ];
-    (0..).zip(kinds).map(|(number, kind)| Registration { number, kind }).collect()
+    (0..).zip(kinds).map(|(number, kind)| HookRegistration { number, kind }).collect()
 }

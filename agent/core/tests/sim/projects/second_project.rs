@@ -10,13 +10,13 @@ use crate::{services::changes::copies, world::World};
 use disco_core::logic::state::State;
 use disco_model::{
     command::{Command, ProjectChange, Proposal},
-    projects::project::Project,
-    query::Op,
+    projects::project::ProjectName,
+    query::WriteOp,
 };
 use std::collections::BTreeMap;
 
-pub fn second() -> Project {
-    Project::parse("side").expect("the name is valid")
+pub fn second() -> ProjectName {
+    ProjectName::parse("side").expect("the name is valid")
 }
 
 /// A copy of the state that applies one entry at a time.
@@ -38,7 +38,7 @@ impl ReplayedState {
             self.state.apply(index, proposal.term, proposal.clone());
             return;
         };
-        let other = if of.is_first() { second() } else { Project::FIRST };
+        let other = if of.is_first() { second() } else { ProjectName::FIRST };
         let before = belongings(&self.state, &other);
         self.state.apply(index, proposal.term, proposal.clone());
         assert!(before == belongings(&self.state, &other), "violation: {:?} of project {of} changed project {other}", proposal.command);
@@ -54,12 +54,12 @@ impl ReplayedState {
 
 /// The project whose modules, services or keys a command changes. Keys of the first project are left out, because clients constantly write
 /// them.
-fn project_of(command: &Command) -> Option<Project> {
+fn project_of(command: &Command) -> Option<ProjectName> {
     match command {
-        Command::ModulesPut(_) | Command::ModulesRollback | Command::Declare { .. } => Some(Project::FIRST),
-        Command::ServiceSet { name, .. } | Command::ServiceScale { name, .. } => Some(Project::of(name)),
+        Command::ModulesPut(_) | Command::ModulesRollback | Command::Declare { .. } => Some(ProjectName::FIRST),
+        Command::ServiceSet { name, .. } | Command::ServiceScale { name, .. } => Some(ProjectName::of(name)),
         Command::ServiceRestart(name) | Command::ServiceRollback(name) | Command::ServiceRemove(name) | Command::ServiceRun(name) => {
-            Some(Project::of(name))
+            Some(ProjectName::of(name))
         }
         Command::Project { project, .. } => Some(project.clone()),
         _ => None,
@@ -67,7 +67,7 @@ fn project_of(command: &Command) -> Option<Project> {
 }
 
 /// Returns a project's script, keys and services. The field `healthy` of the services is left out, because any entry may change it.
-fn belongings(state: &State, project: &Project) -> impl PartialEq + use<> {
+fn belongings(state: &State, project: &ProjectName) -> impl PartialEq + use<> {
     let services = state.services.values().filter(|service| project.owns(&service.name));
     let services: Vec<_> = services.map(|s| (s.name.clone(), s.version, s.specs.clone(), s.replicas_by_hand, s.last_completed)).collect();
     (state.script_of(project).cloned(), state.keys_of(project).cloned(), services)
@@ -78,8 +78,8 @@ impl World {
     pub fn whim_of_second(&mut self) {
         let name = second().full_name("web");
         let op = match self.rng.below(8) {
-            0 => Op::Command(Command::ServiceScale { name, replicas: copies(&mut self.rng) as u32 }),
-            1 => Op::Command(Command::ServiceRestart(name)),
+            0 => WriteOp::Command(Command::ServiceScale { name, replicas: copies(&mut self.rng) as u32 }),
+            1 => WriteOp::Command(Command::ServiceRestart(name)),
             2 => change(ProjectChange::Remove),
             3 => change(ProjectChange::ModulesRollback),
             _ => change(ProjectChange::ModulesPut(self.write_modules(true, &second()))),
@@ -89,18 +89,18 @@ impl World {
 
     /// Applies each project for the last time. If there are two projects, applies them alternately, twice each.
     pub fn apply_last(&mut self) {
-        self.apply_in(Project::FIRST);
+        self.apply_in(ProjectName::FIRST);
         if self.options.projects {
             self.apply_in(second());
-            self.apply_in(Project::FIRST);
+            self.apply_in(ProjectName::FIRST);
             self.apply_in(second());
         }
     }
 
-    fn apply_in(&mut self, project: Project) {
+    fn apply_in(&mut self, project: ProjectName) {
         let files = self.write_modules(false, &project);
         let op = match project.is_first() {
-            true => Op::Command(Command::ModulesPut(files.clone())),
+            true => WriteOp::Command(Command::ModulesPut(files.clone())),
             false => change(ProjectChange::ModulesPut(files.clone())),
         };
         self.workload.admin.todo.push_back(op);
@@ -127,8 +127,8 @@ impl World {
     }
 }
 
-fn change(change: ProjectChange) -> Op {
-    Op::Command(Command::Project { project: second(), change })
+fn change(change: ProjectChange) -> WriteOp {
+    WriteOp::Command(Command::Project { project: second(), change })
 }
 
-pub type Folders = BTreeMap<Project, BTreeMap<String, String>>;
+pub type Folders = BTreeMap<ProjectName, BTreeMap<String, String>>;

@@ -7,18 +7,18 @@
 //! checkers must find (`mutants.rs`).
 
 use crate::{counts::Count, mutants::Mutant, world::World};
-use disco_core::logic::{seal::Sealer, state::State};
+use disco_core::logic::{seal::SecretCipher, state::State};
 use disco_model::{
     base::codec,
     command::{Command, ProjectChange},
-    io::Batch,
+    io::StorageBatch,
     projects::{
-        project::Project,
+        project::ProjectName,
         script::Declaration,
         secret::{NodeSecrets, SecretName, SecretValue, TaskSecrets},
     },
-    query::Op,
-    services::task::{Orders, TaskNumber, TaskOrder},
+    query::WriteOp,
+    services::task::{NodeOrders, TaskNumber, TaskOrder},
 };
 
 /// The prefix of each secret's value. Its first character occurs in no other data, so that the checks can search for it.
@@ -44,14 +44,14 @@ pub fn declare(declaration: &mut Declaration) {
     }
 }
 
-pub fn is_removal(op: &Op) -> bool {
-    matches!(op, Op::Command(Command::Project { change: ProjectChange::SecretRemove(_), .. }))
+pub fn is_removal(op: &WriteOp) -> bool {
+    matches!(op, WriteOp::Command(Command::Project { change: ProjectChange::SecretRemove(_), .. }))
 }
 
 impl World {
     pub fn set_secret(&mut self, name: &str) {
         let value = SecretValue::new(marked(name, self.id()).into());
-        self.workload.admin.todo.push_back(Op::SecretSet { project: Project::FIRST, name: name.into(), value });
+        self.workload.admin.todo.push_back(WriteOp::SecretSet { project: ProjectName::FIRST, name: name.into(), value });
     }
 
     /// Sets all secrets, so that all services can run.
@@ -68,19 +68,19 @@ impl World {
             return self.set_secret(name);
         }
         let change = ProjectChange::SecretRemove(name.into());
-        self.workload.admin.todo.push_back(Op::Command(Command::Project { project: Project::FIRST, change }));
+        self.workload.admin.todo.push_back(WriteOp::Command(Command::Project { project: ProjectName::FIRST, change }));
     }
 
     /// Checks the secrets in a node's orders.
-    pub fn check_secrets(&self, host: usize, orders: &Orders) {
+    pub fn check_secrets(&self, host: usize, orders: &NodeOrders) {
         let needs = |task: &TaskOrder, key: &SecretName| {
-            task.wanted && key.project == Project::of(&task.service) && task.spec.secrets().any(|name| name == key.name)
+            task.wanted && key.project == ProjectName::of(&task.service) && task.spec.secrets().any(|name| name == key.name)
         };
         let stray = orders.secrets.keys().find(|key| !orders.tasks.iter().any(|task| needs(task, key)));
         assert!(stray.is_none(), "violation: n{host} gets a secret that none of its tasks needs: {stray:?}");
     }
 
-    pub fn check_batch(&self, host: usize, batch: &Batch) {
+    pub fn check_batch(&self, host: usize, batch: &StorageBatch) {
         let snapshot = batch.snapshot.iter().map(|snapshot| &*snapshot.data);
         let has_secrets = self.options.secrets || self.options.public;
         let plain = has_secrets && batch.entries.iter().map(|entry| &entry.bytes).chain(snapshot).any(|bytes| is_plain(bytes));
@@ -106,7 +106,7 @@ impl World {
     /// allowed to keep the old value, because there might be no node that can run the new version.
     pub fn missing_secrets(&self, state: &State, leader: usize) -> Option<String> {
         let secrets = state.secrets.iter().flatten();
-        let sealer = Sealer::new(&self.machines[leader].disk.keyring.as_ref()?.secrets_key);
+        let sealer = SecretCipher::new(&self.machines[leader].disk.keyring.as_ref()?.secrets_key);
         let newest: NodeSecrets = secrets
             .map(|(key, record)| {
                 let value = sealer.open(&codec::encode(key), &record.sealed).expect("violation: a secret cannot be decrypted");
@@ -114,7 +114,7 @@ impl World {
             })
             .collect();
         let runtimes = self.machines.iter().map(|machine| &machine.runtime);
-        let old = |(name, value): (&String, &SecretValue)| newest.get(&SecretName::new(Project::FIRST, name)) != Some(value);
+        let old = |(name, value): (&String, &SecretValue)| newest.get(&SecretName::new(ProjectName::FIRST, name)) != Some(value);
         let running = runtimes.flat_map(|runtime| runtime.running.keys().filter_map(|number| Some((number, runtime.secrets.get(number)?))));
         let is_newest = |number: &TaskNumber| {
             let task = state.tasks.get(number);
@@ -125,7 +125,7 @@ impl World {
     }
 
     /// A mutant: the API adds the secrets from the previous orders, which may have gone to another node.
-    pub fn mix_up_secrets(&mut self, orders: &mut Orders) {
+    pub fn mix_up_secrets(&mut self, orders: &mut NodeOrders) {
         if self.mutant == Some(Mutant::SecretsOfOthers) {
             let sent = std::mem::replace(&mut self.workload.secrets_sent, orders.secrets.clone());
             orders.secrets.extend(sent);

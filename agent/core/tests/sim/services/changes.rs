@@ -16,8 +16,8 @@ use disco_model::{
     },
     command::{Command, ProjectChange},
     io::Input,
-    projects::project::Project,
-    query::Op,
+    projects::project::ProjectName,
+    query::WriteOp,
     services::{
         service::{Replicas, ServiceSpec, single_of},
         service_record::{Rollout, ServiceRecord},
@@ -44,24 +44,24 @@ impl World {
         }
         let changes = self.change_volumes();
         if !changes.is_empty() {
-            return self.workload.admin.todo.extend(changes.into_iter().map(|change| Op::Command(Command::Volume(change))));
+            return self.workload.admin.todo.extend(changes.into_iter().map(|change| WriteOp::Command(Command::Volume(change))));
         }
         let op = match self.rng.below(13) {
-            0 | 1 => Op::Command(Command::ServiceScale { name, replicas: self.rng.below(6) as u32 }),
-            2 => Op::Command(Command::ServiceRestart(name)),
-            3 => Op::Command(Command::ServiceRollback(name)),
-            4 => Op::Command(Command::ModulesRollback),
-            5 => Op::NodeDrain { node, drain: true },
-            6 => Op::NodeDrain { node, drain: false },
-            12 => Op::Command(Command::ServiceRun(name)),
+            0 | 1 => WriteOp::Command(Command::ServiceScale { name, replicas: self.rng.below(6) as u32 }),
+            2 => WriteOp::Command(Command::ServiceRestart(name)),
+            3 => WriteOp::Command(Command::ServiceRollback(name)),
+            4 => WriteOp::Command(Command::ModulesRollback),
+            5 => WriteOp::NodeDrain { node, drain: true },
+            6 => WriteOp::NodeDrain { node, drain: false },
+            12 => WriteOp::Command(Command::ServiceRun(name)),
             7 => return self.reload_script(),
             8 => return self.ask_script(),
-            9 => Op::Command(Command::Configure(SettingsChange {
+            9 => WriteOp::Command(Command::Configure(SettingsChange {
                 min_nodes: Some(self.rng.between(1, 4) as u32),
                 below_min: self.rng.pick(&[BelowMin::Stop, BelowMin::Pause, BelowMin::Keep]).copied(),
                 ..SettingsChange::default()
             })),
-            _ => Op::Command(Command::ModulesPut(self.write_modules(true, &Project::FIRST))),
+            _ => WriteOp::Command(Command::ModulesPut(self.write_modules(true, &ProjectName::FIRST))),
         };
         self.workload.admin.todo.push_back(op);
     }
@@ -82,7 +82,7 @@ impl World {
             self.apply_last();
             for host in self.hosts() {
                 let node = self.machines[host].identity.node.to_string();
-                self.workload.admin.todo.push_back(Op::NodeDrain { node, drain: false });
+                self.workload.admin.todo.push_back(WriteOp::NodeDrain { node, drain: false });
             }
         }
     }
@@ -201,18 +201,18 @@ fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) ->
 }
 
 /// Whether this is a random change that the cluster is allowed to refuse, for example because the service does not exist.
-pub fn is_whim(op: &Op) -> bool {
+pub fn is_whim(op: &WriteOp) -> bool {
     use ProjectChange::{Links, ModulesRollback, Remove};
     matches!(
         op,
-        Op::NodeDrain { .. }
-            | Op::Command(Command::ServiceScale { .. })
-            | Op::Command(Command::ServiceRestart(_))
-            | Op::Command(Command::ServiceRollback(_))
-            | Op::Command(Command::ServiceRun(_))
-            | Op::Command(Command::ModulesRollback)
-            | Op::Command(Command::Volume(_))
-    ) || matches!(op, Op::Command(Command::Project { change: ModulesRollback | Remove | Links { .. }, .. }))
+        WriteOp::NodeDrain { .. }
+            | WriteOp::Command(Command::ServiceScale { .. })
+            | WriteOp::Command(Command::ServiceRestart(_))
+            | WriteOp::Command(Command::ServiceRollback(_))
+            | WriteOp::Command(Command::ServiceRun(_))
+            | WriteOp::Command(Command::ModulesRollback)
+            | WriteOp::Command(Command::Volume(_))
+    ) || matches!(op, WriteOp::Command(Command::Project { change: ModulesRollback | Remove | Links { .. }, .. }))
 }
 
 /// A random number of copies.

@@ -19,14 +19,14 @@ use disco_model::{
     cluster::node::{NodeRecord, NodeState},
     command::{Command, ProjectChange},
     io::Input,
-    query::Op,
+    query::WriteOp,
     services::{
         container::Image,
         service_record::Rollout,
-        task::{ImageNews, TaskEvent, TaskNumber, TaskOrder, TaskRecord, TaskState},
+        task::{ImageFetchEvent, TaskEvent, TaskNumber, TaskOrder, TaskRecord, TaskState},
     },
     volumes::{
-        copies::{Access, CopyOrder, CopyOutcome, CopyRecord, Repository},
+        copies::{CopyOrder, CopyOutcome, CopyRecord, Repository, RepositoryAccess},
         volume::VolumeChange,
     },
 };
@@ -232,12 +232,12 @@ pub fn machines_with_data(state: &State) -> usize {
         + crate::volumes::ebs::zones_with_disks(state)
 }
 
-fn event(version: Option<u64>, news: ImageNews) -> TaskEvent {
+fn event(version: Option<u64>, news: ImageFetchEvent) -> TaskEvent {
     match (version, news) {
         (Some(version), image) => TaskEvent::Next { version, image },
-        (None, ImageNews::Percent(percent)) => TaskEvent::Fetching(percent),
-        (None, ImageNews::There) => TaskEvent::Fetched,
-        (None, ImageNews::Failed(why)) => TaskEvent::NotFetched { why },
+        (None, ImageFetchEvent::Percent(percent)) => TaskEvent::Fetching(percent),
+        (None, ImageFetchEvent::There) => TaskEvent::Fetched,
+        (None, ImageFetchEvent::Failed(why)) => TaskEvent::NotFetched { why },
     }
 }
 
@@ -260,16 +260,16 @@ impl World {
         stock.needed.insert((number, image.name.clone()));
         let tell = |news| Event::Tell { host, life: Some(life), input: Input::Task { number, event: event(version, news) } };
         if stock.images.contains(&image.name) {
-            return self.later((1, 20), tell(ImageNews::There));
+            return self.later((1, 20), tell(ImageFetchEvent::There));
         }
         let too_early = if version.is_some() { Mutant::NextImageTooEarly } else { Mutant::ImageTooEarly };
         if self.mutant == Some(too_early) {
-            self.at(self.now, tell(ImageNews::There));
+            self.at(self.now, tell(ImageFetchEvent::There));
         }
         let slow = !self.workload.patient && self.rng.chance(300);
         let (low, high) = if slow { SLOW_MS } else { QUICK_MS };
         let takes = self.rng.between(low, high);
-        self.at(self.now + takes / 2, tell(ImageNews::Percent(50)));
+        self.at(self.now + takes / 2, tell(ImageFetchEvent::Percent(50)));
         self.at(self.now + takes, Event::Task { host, step: TaskStep::Fetched(life, number, image.name, version) });
     }
 
@@ -282,14 +282,14 @@ impl World {
         let is_away = self.now < self.workload.registry_back_at;
         if !self.workload.patient && (is_away || self.rng.chance(self.options.task_trouble)) {
             self.counts.add(if is_away { Count::RegistryAway } else { Count::FetchesFailed });
-            return Some(event(version, ImageNews::Failed("the registry does not answer".into())));
+            return Some(event(version, ImageFetchEvent::Failed("the registry does not answer".into())));
         }
         self.counts.add(if version.is_some() { Count::NextImagesFetched } else { Count::ImagesFetched });
         let stock = &mut self.machines[host].runtime.stock;
         if stock.needed.contains(&(number, image.clone())) {
             stock.images.insert(image);
         }
-        Some(event(version, ImageNews::There))
+        Some(event(version, ImageFetchEvent::There))
     }
 
     pub fn image_forgotten(&mut self, host: usize, number: TaskNumber) {
@@ -343,7 +343,7 @@ impl World {
         let name = order.spec.data().next().filter(|_| !self.workload.patient && self.options.whim_every_ms > 0 && self.rng.chance(400));
         if let Some(name) = name {
             let node = self.machines[self.rng.below(self.machines.len() as u64) as usize].identity.node;
-            self.workload.admin.todo.push_front(Op::Command(Command::Volume(VolumeChange::Move { name: name.into(), node })));
+            self.workload.admin.todo.push_front(WriteOp::Command(Command::Volume(VolumeChange::Move { name: name.into(), node })));
         }
     }
 
@@ -366,7 +366,7 @@ impl World {
         let is_up = |world: &World, (node, address): &(NodeId, String)| {
             world.host_at(address).is_some_and(|host| world.machines[host].identity.node == *node && world.is_up(host))
         };
-        let Access::Node(keeper) = &order.keeper else { unreachable!("no simulated script names a bucket") };
+        let RepositoryAccess::Node(keeper) = &order.keeper else { unreachable!("no simulated script names a bucket") };
         // Once the faults have ended, the steps of a move no longer fail at random, because services wait until the move is complete. Nor
         // does the copy before an update, which would stop the update.
         let is_awaited = self.replica(host).is_some_and(|replica| !replica.state().awaited_volumes().is_empty());
@@ -418,7 +418,7 @@ impl World {
         let nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
         if let (Some(name), Some(node)) = (name, self.rng.pick(&nodes).copied()) {
             let change = VolumeChange::FromCopy { name, node, repository, import: repository, at_ms: None };
-            self.workload.admin.todo.extend(vec![Op::Command(Command::Volume(change)); 4]);
+            self.workload.admin.todo.extend(vec![WriteOp::Command(Command::Volume(change)); 4]);
         }
     }
 
@@ -495,12 +495,16 @@ impl World {
                 continue;
             }
             todo.extend(
-                state.volumes_on(node).map(|name| Op::Command(Command::Volume(VolumeChange::Remove { name: name.into(), used: true }))),
+                state
+                    .volumes_on(node)
+                    .map(|name| WriteOp::Command(Command::Volume(VolumeChange::Remove { name: name.into(), used: true }))),
             );
             let aside = || state.given_up_volumes().filter(|old| old.record.node == node && old.stays && !old.is_over);
-            todo.extend(aside().map(|old| Op::Command(Command::Volume(VolumeChange::Delete { number: old.record.number, early: true }))));
+            todo.extend(
+                aside().map(|old| WriteOp::Command(Command::Volume(VolumeChange::Delete { number: old.record.number, early: true }))),
+            );
             if machine.instance.is_none() && state.volumes_on(node).count() + aside().count() > 0 {
-                todo.push(Op::NodeRemove(node.to_string()));
+                todo.push(WriteOp::NodeRemove(node.to_string()));
             }
         }
         self.workload.admin.todo.extend(todo);
@@ -510,12 +514,12 @@ impl World {
     /// current size.
     pub fn keep_machines(&mut self) {
         // If another request to scale is queued, that request determines the size.
-        if self.workload.admin.todo.iter().any(|op| matches!(op, Op::Command(Command::Scale(_)))) {
+        if self.workload.admin.todo.iter().any(|op| matches!(op, WriteOp::Command(Command::Scale(_)))) {
             return;
         }
         match self.leader().and_then(|leader| self.replica(leader)) {
             Some(replica) => self.workload.target = replica.state().desired_nodes,
-            None => self.workload.admin.todo.push_front(Op::Command(Command::Scale(self.workload.target))),
+            None => self.workload.admin.todo.push_front(WriteOp::Command(Command::Scale(self.workload.target))),
         }
     }
 }

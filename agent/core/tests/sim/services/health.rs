@@ -19,7 +19,7 @@ use disco_model::{
     io::Input,
     projects::script::Declaration,
     services::{
-        health::{Check, Health, HealthLimits, HealthPlan, Milestone},
+        health::{HealthCheck, HealthLimits, HealthPlan, HealthSpec, WaitCondition},
         service::{Replicas, ServiceSpec},
         service_record::{Rollout, ServiceRecord},
         task::{TaskEvent, TaskNumber, TaskRecord, TaskState},
@@ -67,8 +67,8 @@ const PLAN_IS_LATE_MS: u64 = 5_000;
 pub fn declare(declaration: &mut Declaration, waits: bool, mutant: Option<Mutant>) {
     for name in CHECKED {
         if let Some(spec) = declaration.services.get_mut(name) {
-            let check = Some(Check::Tcp(80));
-            spec.health = Some(Health { check, failures: Some(2), grace_ms: Some(GRACE_MS), ..Health::default() });
+            let check = Some(HealthCheck::Tcp(80));
+            spec.health = Some(HealthSpec { check, failures: Some(2), grace_ms: Some(GRACE_MS), ..HealthSpec::default() });
         }
     }
     if !waits {
@@ -81,7 +81,7 @@ pub fn declare(declaration: &mut Declaration, waits: bool, mutant: Option<Mutant
     (awaited.memory, awaited.cpus_milli) = (None, None);
     awaited.container.iter_mut().for_each(|container| container.mounts.clear());
     if let Some(spec) = declaration.services.get_mut(CHECKED[0]) {
-        let milestone = if mutant == Some(Mutant::GateOpensAtStart) { Milestone::Started } else { Milestone::Healthy };
+        let milestone = if mutant == Some(Mutant::GateOpensAtStart) { WaitCondition::Started } else { WaitCondition::Healthy };
         spec.after = Some(BTreeMap::from([(CHECKED[1].into(), milestone)]));
     }
 }

@@ -9,17 +9,17 @@ use crate::{
 };
 use disco_core::logic::{
     kinds,
-    state::{Outcome, State},
+    state::{CommandOutcome, State},
 };
 use disco_model::{
     base::ids::NodeId,
-    cluster::condition::{Condition, NodeDisk},
+    cluster::condition::{NodeCondition, NodeDisk},
     command::{Command, Proposal},
     io::Input,
     services::{
         service::{Replicas, single_of},
         service_record::{Rollout, ServiceRecord},
-        task::{Exit, TaskEvent, TaskState},
+        task::{ProcessExit, TaskEvent, TaskState},
     },
 };
 use std::collections::BTreeSet;
@@ -92,7 +92,7 @@ pub fn spread(world: &mut World) {
 }
 
 /// The mutant `SpreadOldFirst`.
-pub fn apply_old_first(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+pub fn apply_old_first(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
     let mut old = None;
     if let Command::TaskPlace { service, .. } = &proposal.command
         && let Some(service) = state.services.get(service).filter(|service| service.roll == Rollout::Done)
@@ -114,10 +114,10 @@ pub fn a_node_breaks(world: &mut World) {
     world.machines[host].runtime.is_broken = true;
     if knows {
         let disk = NodeDisk { name: "/var/lib/disco".into(), is_system: true };
-        world.input(host, Input::Conditions(vec![Condition::DiskFails { disk, why: "it is read-only".into() }]));
+        world.input(host, Input::Conditions(vec![NodeCondition::DiskFails { disk, why: "it is read-only".into() }]));
     }
     for (number, pid) in world.machines[host].runtime.running.clone() {
-        world.at(world.now, Event::Task { host, step: TaskStep::Ends(number, pid, Exit::Signal(9)) });
+        world.at(world.now, Event::Task { host, step: TaskStep::Ends(number, pid, ProcessExit::Signal(9)) });
     }
     let (earliest, end) = (world.now + 5_000, world.now + MOVED_WITHIN_MS);
     loop {
@@ -145,7 +145,7 @@ impl World {
     /// What a broken node answers to a start.
     pub fn failed_start(&self) -> TaskEvent {
         match self.mutant {
-            Some(Mutant::FailedStartIsCrash) => TaskEvent::Ended(Exit::Code(1)),
+            Some(Mutant::FailedStartIsCrash) => TaskEvent::Ended(ProcessExit::Code(1)),
             _ => TaskEvent::NotStarted { why: "read-only file system".into() },
         }
     }

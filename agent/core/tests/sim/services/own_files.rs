@@ -1,7 +1,7 @@
 //! Checks that `disco service restart` loses none of a container's own files: while its node takes tasks and the service does not change
 //! again, a restarted container is not forgotten before a successor has run with its files.
 
-use disco_core::logic::state::{Outcome, State};
+use disco_core::logic::state::{CommandOutcome, State};
 use disco_model::{
     command::{Command, Proposal},
     services::{
@@ -40,7 +40,7 @@ impl OwnFiles {
 }
 
 /// A mutant: a restart replaces containers as an update does.
-pub fn apply_and_forget_files(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+pub fn apply_and_forget_files(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
     let result = state.apply(index, term, proposal);
     state.tasks.values_mut().for_each(|task| task.hands_over = None);
     result

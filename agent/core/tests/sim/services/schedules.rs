@@ -11,11 +11,11 @@ use crate::{
 };
 use disco_model::{
     command::Command,
-    projects::project::Project,
-    query::Op,
+    projects::project::ProjectName,
+    query::WriteOp,
     services::{
         schedule::Schedule,
-        service::{Restart, RestartPolicy, ServiceSpec},
+        service::{RestartPolicy, RestartSpec, ServiceSpec},
         task::TaskNumber,
     },
 };
@@ -37,14 +37,14 @@ const LEAPS_MS: [i64; 6] = [0, 0, 5 * 60_000, -5 * 60_000, HOUR_MS, 300 * 24 * H
 /// Changes a spec so that the service runs each minute and is not restarted when its program ends.
 pub fn schedule(spec: ServiceSpec) -> ServiceSpec {
     let schedule = Some(Box::new(Schedule { cron: "* * * * *".into(), zone: None, overlap: false }));
-    ServiceSpec { schedule, restart: Restart { policy: RestartPolicy::Never, ..spec.restart }, ..spec }
+    ServiceSpec { schedule, restart: RestartSpec { policy: RestartPolicy::Never, ..spec.restart }, ..spec }
 }
 
 pub fn play_in(world: &mut World) {
     world.note(55, 0, || "a service has a run each minute".into());
     let files = BTreeMap::from([("cluster.js".to_string(), SCRIPT.to_string())]);
-    world.workload.admin.todo.push_back(Op::Command(Command::ModulesPut(files.clone())));
-    world.workload.folders.insert(Project::FIRST, files);
+    world.workload.admin.todo.push_back(WriteOp::Command(Command::ModulesPut(files.clone())));
+    world.workload.folders.insert(ProjectName::FIRST, files);
     settle(world);
     let mut seen = Seen::default();
     let end = world.now + STORM_MS;

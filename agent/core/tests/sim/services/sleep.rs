@@ -12,7 +12,7 @@ use disco_model::{
     projects::script::Declaration,
     services::{
         service::PortSpec,
-        sleep::{Demand, Supply, Wakefulness},
+        sleep::{SleepState, SleepStatus, WakeDemand},
         task::TaskNumber,
     },
 };
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 #[derive(Default)]
 pub struct Sleepers {
     /// With the daemon process that has told it (`Machine::life`).
-    supply: (u64, Supply),
+    supply: (u64, SleepStatus),
     /// The tasks whose record says that they were stopped for sleep.
     pub asleep: BTreeSet<TaskNumber>,
     /// The tasks that were called since their last stop for sleep.
@@ -39,18 +39,18 @@ pub fn declare(declaration: &mut Declaration) {
 }
 
 impl World {
-    pub fn supplied(&mut self, host: usize, life: u64, supply: Supply) {
+    pub fn supplied(&mut self, host: usize, life: u64, supply: SleepStatus) {
         self.machines[host].runtime.sleepers.supply = (life, supply);
         self.later((1, 4_000), Event::Task { host, step: TaskStep::Demands });
     }
 
     pub fn demand(&mut self, host: usize) {
         let sleepers = &mut self.machines[host].runtime.sleepers;
-        let (life, mut demand) = (Some(sleepers.supply.0), Demand::default());
+        let (life, mut demand) = (Some(sleepers.supply.0), WakeDemand::default());
         for (task, state) in &sleepers.supply.1.tasks {
             match state {
-                Wakefulness::Asleep => _ = demand.called.insert(*task),
-                Wakefulness::Awake { .. } if !self.workload.patient && self.rng.chance(600) => _ = demand.idle.insert(*task),
+                SleepState::Asleep => _ = demand.called.insert(*task),
+                SleepState::Awake { .. } if !self.workload.patient && self.rng.chance(600) => _ = demand.idle.insert(*task),
                 _ => {}
             }
         }

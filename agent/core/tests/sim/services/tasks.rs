@@ -18,11 +18,11 @@ use disco_model::{
     io::Input,
     network::link::LinkTable,
     projects::secret::TaskSecrets,
-    query::Peer,
+    query::ManagerContact,
     services::{
         service::single_of,
         sleep::ASLEEP,
-        task::{Exit, Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{NodeOrders, ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -44,7 +44,7 @@ pub struct Runtime {
     /// The most recent daemon process (`Machine::life`) that got orders from a leader.
     spoken_to: u64,
     /// The orders that are stored on the machine's disk.
-    pub assignment: Option<Orders>,
+    pub assignment: Option<NodeOrders>,
     /// The secrets that each task was given at its most recent start.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
     pids: u32,
@@ -52,7 +52,7 @@ pub struct Runtime {
     /// the index of that state.
     orders_index: u64,
     /// The first orders that were stored. Only a mutant uses them.
-    first_assignment: Option<Orders>,
+    first_assignment: Option<NodeOrders>,
     /// The last few orders. Only a mutant uses them.
     earlier: VecDeque<Vec<TaskOrder>>,
     pub stock: Stock,
@@ -82,9 +82,9 @@ pub enum TaskStep {
     /// A child process is about to start the program. The number identifies the daemon process that created the child (`Machine::life`).
     Execs(u64, Box<TaskOrder>),
     /// The process with this pid ends.
-    Ends(TaskNumber, u32, Exit),
+    Ends(TaskNumber, u32, ProcessExit),
     /// A random failure of the process. It is ignored if all faults have ended by then.
-    Fails(TaskNumber, u32, Exit),
+    Fails(TaskNumber, u32, ProcessExit),
     /// The lease of the process with this pid may have expired.
     Lapses(TaskNumber, u32),
     /// A health check is due for the process with this pid.
@@ -119,8 +119,8 @@ impl World {
                         attachment: attachment(host, &runtime.records[number]),
                     }
                 }
-                None if runtime.sleepers.asleep.contains(number) => TaskEvent::Failed { exit: Exit::Unknown, why: ASLEEP.into() },
-                None => TaskEvent::Ended(Exit::Unknown),
+                None if runtime.sleepers.asleep.contains(number) => TaskEvent::Failed { exit: ProcessExit::Unknown, why: ASLEEP.into() },
+                None => TaskEvent::Ended(ProcessExit::Unknown),
             };
             inputs.push(Input::Task { number: *number, event });
         }
@@ -132,16 +132,16 @@ impl World {
             self.at(self.now, Event::Tell { host, life, input });
         }
         if self.mutant == Some(Mutant::TaskMovedBeforeFencing)
-            && let Some(Orders { tasks, .. }) = self.machines[host].runtime.first_assignment.clone()
+            && let Some(NodeOrders { tasks, .. }) = self.machines[host].runtime.first_assignment.clone()
         {
-            let managers: Vec<Peer> =
+            let managers: Vec<ManagerContact> =
                 self.machines[host].identity.admission.iter().flat_map(|admission| admission.managers.clone()).collect();
             let leader = managers.first().map(|manager| (manager.node, manager.address.clone()));
             let input = Input::ReportAnswered {
                 leader,
                 managers,
                 removed: Vec::new(),
-                orders: Orders { index: 0, tasks, ..Orders::default() },
+                orders: NodeOrders { index: 0, tasks, ..NodeOrders::default() },
                 authorities: Default::default(),
                 leave_seat: None,
             };
@@ -179,7 +179,7 @@ impl World {
                     "violation: n{host} starts task {}, although a leader has told it that the task was moved",
                     number.0
                 );
-                let assigned = |orders: &Orders| orders.tasks.iter().any(|o| o.number == number && o.wanted);
+                let assigned = |orders: &NodeOrders| orders.tasks.iter().any(|o| o.number == number && o.wanted);
                 if runtime.spoken_to != life {
                     let assigned = runtime.assignment.as_ref().is_some_and(assigned);
                     assert!(assigned, "violation: n{host} starts task {} because of old records", number.0);
@@ -213,8 +213,8 @@ impl World {
                 }
                 self.counts.add(Count::TasksAskedToEnd);
                 self.machines[host].runtime.failures.extend(failure.map(|why| (number, why)));
-                let exit = Exit::Signal(if self.rng.chance(100) { 9 } else { signal as i32 });
-                let takes = if exit == Exit::Signal(9) { timeout_ms.min(3_000) } else { 200 };
+                let exit = ProcessExit::Signal(if self.rng.chance(100) { 9 } else { signal as i32 });
+                let takes = if exit == ProcessExit::Signal(9) { timeout_ms.min(3_000) } else { 200 };
                 let has_volumes = self.machines[host].runtime.records.get(&number).is_some_and(|order| !order.volumes.is_empty());
                 if self.mutant == Some(Mutant::EndedBeforeItEnded) || (self.mutant == Some(Mutant::VolumeInUseTwice) && has_volumes) {
                     let input = Input::Task { number, event: TaskEvent::Ended(exit) };
@@ -280,11 +280,11 @@ impl World {
                     assert!(holder.is_none(), "violation: task {} finds port {port} of n{host} held by {holder:?}", order.number.0);
                 }
                 if order.spec.schedule.is_some() || single_of(&order.service).is_some() {
-                    self.later((100, 20_000), Event::Task { host, step: TaskStep::Ends(order.number, pid, Exit::Code(0)) });
+                    self.later((100, 20_000), Event::Task { host, step: TaskStep::Ends(order.number, pid, ProcessExit::Code(0)) });
                 }
                 let broken = order.spec.command[0] == BROKEN;
                 if broken || self.rng.chance(self.options.task_trouble) {
-                    let exit = if self.rng.chance(500) { Exit::Code(1) } else { Exit::Signal(11) };
+                    let exit = if self.rng.chance(500) { ProcessExit::Code(1) } else { ProcessExit::Signal(11) };
                     let step = if broken { TaskStep::Ends(order.number, pid, exit) } else { TaskStep::Fails(order.number, pid, exit) };
                     self.later(if broken { (1, 700) } else { (100, 20_000) }, Event::Task { host, step });
                 }
@@ -332,7 +332,7 @@ impl World {
     }
 
     /// A mutant: sometimes replaces new orders with earlier ones.
-    pub fn mix_up(&mut self, host: usize, orders: &mut Orders) {
+    pub fn mix_up(&mut self, host: usize, orders: &mut NodeOrders) {
         let earlier = &mut self.machines[host].runtime.earlier;
         earlier.push_back(orders.tasks.clone());
         if earlier.len() > 3 {
@@ -349,7 +349,7 @@ impl World {
     }
 
     /// Records the orders that the daemon got. If the daemon still runs afterwards, the orders are on its disk.
-    pub fn orders_taken(&mut self, host: usize, life: u64, orders: &Orders) {
+    pub fn orders_taken(&mut self, host: usize, life: u64, orders: &NodeOrders) {
         if self.machines[host].life != life || !self.is_up(host) {
             return;
         }
@@ -366,7 +366,7 @@ impl World {
         runtime.unwanted.extend(moved);
     }
 
-    pub fn assigned(&mut self, host: usize, orders: Orders) {
+    pub fn assigned(&mut self, host: usize, orders: NodeOrders) {
         self.check_secrets(host, &orders);
         let runtime = &mut self.machines[host].runtime;
         runtime.assignment = Some(orders.clone());

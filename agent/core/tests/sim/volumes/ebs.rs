@@ -14,13 +14,13 @@ use crate::{
 use disco_core::logic::state::State;
 use disco_model::{
     base::ids::NodeId,
-    io::{Input, Provided},
-    machines::instance::{InstanceSeen, InstanceState, parameter},
+    io::{Input, ProviderResult},
+    machines::instance::{InstanceObservation, InstanceState, parameter},
     projects::script::Declaration,
     services::{container::MountSource, task::TaskOrder},
     volumes::{
-        backup_options::Backups,
-        disk::{Attachment, DiskAnswer, DiskCall, DiskChange, DiskOrder, DiskStep},
+        backup_options::BackupOptions,
+        disk::{DiskAnswer, DiskAttachment, DiskCall, DiskChange, DiskOrder, DiskStep},
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,7 +50,7 @@ pub struct Ebs {
 struct Disk {
     number: u64,
     zone: String,
-    at: Option<Attachment>,
+    at: Option<DiskAttachment>,
     is_detaching: bool,
     /// When the attach or detach is complete.
     done_at: u64,
@@ -75,7 +75,7 @@ impl Ebs {
 /// Declares a disk for each volume. A service with a disk must not write to folders of the node, so those mounts become read-only.
 pub fn declare(declaration: &mut Declaration) {
     let disks = VOLUMES[..2].iter().chain(&OWN).map(|name| (name.to_string(), 1)).collect();
-    declaration.backups = Some(Box::new(Backups { disks, ..Backups::default() }));
+    declaration.backups = Some(Box::new(BackupOptions { disks, ..BackupOptions::default() }));
     let containers = declaration.services.values_mut().filter_map(|spec| spec.container.as_mut());
     for container in containers.filter(|container| container.volumes().next().is_some()) {
         container.mounts.iter_mut().for_each(|mount| mount.read_only |= matches!(mount.source, MountSource::Node(_)));
@@ -87,16 +87,16 @@ pub fn zones_with_disks(state: &State) -> usize {
     state.disk_volumes().filter(|one| one.is_named).map(|one| &one.disk.zone).collect::<BTreeSet<_>>().len()
 }
 
-fn changed(change: DiskChange) -> Provided {
-    Provided::Disk(DiskAnswer::Changed(change))
+fn changed(change: DiskChange) -> ProviderResult {
+    ProviderResult::Disk(DiskAnswer::Changed(change))
 }
 
-fn waits(why: &str) -> Provided {
-    Provided::Disk(DiskAnswer::Waits(why.into()))
+fn waits(why: &str) -> ProviderResult {
+    ProviderResult::Disk(DiskAnswer::Waits(why.into()))
 }
 
-fn failed(why: &str) -> Provided {
-    Provided::Failed { why: why.into(), final_: false }
+fn failed(why: &str) -> ProviderResult {
+    ProviderResult::Failed { why: why.into(), final_: false }
 }
 
 impl World {
@@ -111,12 +111,12 @@ impl World {
         asked.cloned().unwrap_or_else(|| if instance.host % 3 == 2 { "b" } else { "a" }.into())
     }
 
-    pub fn add_zones(&self, seen: &mut [InstanceSeen]) {
+    pub fn add_zones(&self, seen: &mut [InstanceObservation]) {
         seen.iter_mut().filter(|_| self.options.ebs).for_each(|seen| seen.zone = Some(self.zone_of(&seen.id)));
     }
 
     /// The provider carries out a call. Before that, an old call or order may arrive again.
-    pub fn disk_called(&mut self, call: DiskCall) -> Provided {
+    pub fn disk_called(&mut self, call: DiskCall) -> ProviderResult {
         if self.has_disk_faults() && self.ebs.rng.chance(300) {
             self.counts.add(Count::DiskCallsLate);
             if let Some(old) = self.ebs.rng.pick(&self.ebs.calls).cloned() {
@@ -144,7 +144,7 @@ impl World {
         }
     }
 
-    fn provider_does(&mut self, call: DiskCall) -> Provided {
+    fn provider_does(&mut self, call: DiskCall) -> ProviderResult {
         self.finish_detaches();
         match call {
             DiskCall::Create { number, zone, .. } => {
@@ -169,16 +169,16 @@ impl World {
                     disk.is_deleted = true;
                     self.counts.add(Count::DisksDeleted);
                 }
-                Provided::Disk(DiskAnswer::Deleted)
+                ProviderResult::Disk(DiskAnswer::Deleted)
             }
             DiskCall::List => {
                 let billed = self.ebs.disks.iter().filter(|(_, disk)| !disk.is_deleted);
-                Provided::Disk(DiskAnswer::Listed(billed.map(|(id, disk)| (disk.number, id.clone())).collect()))
+                ProviderResult::Disk(DiskAnswer::Listed(billed.map(|(id, disk)| (disk.number, id.clone())).collect()))
             }
         }
     }
 
-    fn attach_disk(&mut self, id: &str, at: Attachment) -> Provided {
+    fn attach_disk(&mut self, id: &str, at: DiskAttachment) -> ProviderResult {
         let zone = self.zone_of(&at.machine);
         let disk = self.ebs.disks.get_mut(id).expect("only the provider makes ids");
         assert!(disk.zone == zone, "violation: {id} in zone {} is being attached to {} in zone {zone}", disk.zone, at.machine);
@@ -196,7 +196,7 @@ impl World {
         }
     }
 
-    fn detach_disk(&mut self, id: &str, at: &Attachment, is_closed: bool) -> Provided {
+    fn detach_disk(&mut self, id: &str, at: &DiskAttachment, is_closed: bool) -> ProviderResult {
         let (disk, instance) = (&self.ebs.disks[id], &self.cloud.instances[&at.machine]);
         let (number, host) = (disk.number, instance.host);
         match &disk.at {
@@ -238,7 +238,7 @@ impl World {
     }
 
     /// Simulates `storage::disk::carry_out`.
-    fn node_does(&mut self, host: usize, order: &DiskOrder) -> Provided {
+    fn node_does(&mut self, host: usize, order: &DiskOrder) -> ProviderResult {
         let (key, new) = ((host, order.number), (order.turn, order.opens));
         let old = self.ebs.notes.get(&key).copied();
         let is_mounted = self.writers_of(order.number).iter().any(|(writer, _)| *writer == host);

@@ -8,7 +8,7 @@ use crate::{
     world::{Event, World},
 };
 use disco_model::{
-    command::Command, machines::instance::InstanceState, projects::project::Project, query::Op, volumes::volume::VolumeChange,
+    command::Command, machines::instance::InstanceState, projects::project::ProjectName, query::WriteOp, volumes::volume::VolumeChange,
 };
 use std::collections::BTreeMap;
 
@@ -20,8 +20,8 @@ pub fn play_in(world: &mut World) {
     world.run_until(world.now + world.options.hide_ms.1.max(world.options.partition_ms.1));
     world.workload.grow(world.workload.target.max(3));
     let files = BTreeMap::from([("cluster.js".to_string(), SCRIPT.to_string())]);
-    world.workload.admin.todo.push_back(Op::Command(Command::ModulesPut(files.clone())));
-    world.workload.folders.insert(Project::FIRST, files);
+    world.workload.admin.todo.push_back(WriteOp::Command(Command::ModulesPut(files.clone())));
+    world.workload.folders.insert(ProjectName::FIRST, files);
     settle(world);
     let Some(volume) = kept_volume(world) else { return };
     for _ in 0..ROUNDS {
@@ -33,7 +33,7 @@ pub fn play_in(world: &mut World) {
     }
     // At rest, `missing_disks` checks that the provider no longer has the disk.
     let changes = [VolumeChange::Remove { name: OWN[0].into(), used: true }, VolumeChange::Delete { number: volume, early: true }];
-    world.workload.admin.todo.extend(changes.map(|change| Op::Command(Command::Volume(change))));
+    world.workload.admin.todo.extend(changes.map(|change| WriteOp::Command(Command::Volume(change))));
     settle(world);
     let is_deleted = world.leader().and_then(|leader| world.replica(leader)).is_some_and(|replica| replica.state().disk(volume).is_none());
     assert!(is_deleted, "violation: the disk of volume {volume} is not deleted");
@@ -59,9 +59,9 @@ fn disturb(world: &mut World, host: usize) {
         0 => {
             let hosts = world.hosts();
             let node = world.machines[*world.ebs.rng.pick(&hosts).expect("not empty")].identity.node;
-            world.workload.admin.todo.push_back(Op::Command(Command::Volume(VolumeChange::Move { name: OWN[0].into(), node })));
+            world.workload.admin.todo.push_back(WriteOp::Command(Command::Volume(VolumeChange::Move { name: OWN[0].into(), node })));
         }
-        1 | 2 => world.workload.admin.todo.push_back(Op::NodeDrain { node: node.clone(), drain: true }),
+        1 | 2 => world.workload.admin.todo.push_back(WriteOp::NodeDrain { node: node.clone(), drain: true }),
         3 => isolate(world),
         _ => {
             let is_terminated = what == 5 && world.can_lose_a_disk();
@@ -88,5 +88,5 @@ fn disturb(world: &mut World, host: usize) {
     world.run_until(world.now + second);
     (world.ebs.is_unreliable, world.options.cloud_lost, world.options.cloud_twice) = (false, 0, 0);
     world.network.heal();
-    world.workload.admin.todo.push_back(Op::NodeDrain { node, drain: false });
+    world.workload.admin.todo.push_back(WriteOp::NodeDrain { node, drain: false });
 }

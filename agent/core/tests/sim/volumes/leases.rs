@@ -15,11 +15,11 @@ use disco_core::logic::state::State;
 use disco_model::{
     base::limits::RESTORE_AFTER_MS_MIN,
     command::Command,
-    projects::{project::Project, script::Declaration},
-    query::Op,
-    services::task::{Exit, TaskNumber, TaskOrder},
+    projects::{project::ProjectName, script::Declaration},
+    query::WriteOp,
+    services::task::{ProcessExit, TaskNumber, TaskOrder},
     volumes::{
-        backup_options::{Backup, Backups, NIGHTLY},
+        backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
         lease::{LAPSED, Lease},
         volume::VolumeChange,
     },
@@ -71,9 +71,9 @@ impl Restores {
 
 /// Sets the option `on_loss` on all volumes.
 pub fn declare(declaration: &mut Declaration) {
-    let backup = Backup { restore_after_ms: Some(RESTORE_AFTER_MS_MIN), ..NIGHTLY.clone() };
+    let backup = VolumeBackupOptions { restore_after_ms: Some(RESTORE_AFTER_MS_MIN), ..NIGHTLY.clone() };
     let volumes = VOLUMES[..2].iter().chain(&OWN).map(|name| (name.to_string(), backup.clone())).collect();
-    declaration.backups = Some(Box::new(Backups { volumes, ..Backups::default() }));
+    declaration.backups = Some(Box::new(BackupOptions { volumes, ..BackupOptions::default() }));
 }
 
 impl World {
@@ -101,7 +101,7 @@ impl World {
             Some(_) => {
                 self.counts.add(Count::TasksKilledWithoutLease);
                 self.machines[host].runtime.failures.entry(number).or_insert(LAPSED.into());
-                self.at(self.now, Event::Task { host, step: TaskStep::Ends(number, pid, Exit::Signal(9)) });
+                self.at(self.now, Event::Task { host, step: TaskStep::Ends(number, pid, ProcessExit::Signal(9)) });
             }
         }
     }
@@ -143,8 +143,8 @@ pub fn play_in(world: &mut World) {
     world.run_until(world.now + world.options.hide_ms.1.max(world.options.partition_ms.1));
     world.workload.grow(world.workload.target.max(3));
     let files = BTreeMap::from([("cluster.js".to_string(), SCRIPT.to_string())]);
-    world.workload.admin.todo.push_back(Op::Command(Command::ModulesPut(files.clone())));
-    world.workload.folders.insert(Project::FIRST, files);
+    world.workload.admin.todo.push_back(WriteOp::Command(Command::ModulesPut(files.clone())));
+    world.workload.folders.insert(ProjectName::FIRST, files);
     settle(world);
     copy(world);
     let (Some(old), Some(leader)) = (world.kept_volume(), world.leader()) else { return };
@@ -186,7 +186,7 @@ fn copy(world: &mut World) {
     let end = world.now + DONE_WITHIN_MS;
     while let Some(Err(why)) = world.checkers.machines.state().map(|state| state.loss(OWN[0])) {
         assert!(world.now < end, "violation: `on_loss` cannot work: {why}");
-        let ask = |name: &str| Op::Command(Command::Volume(VolumeChange::Copy { name: name.into(), node: None, is_planned: false }));
+        let ask = |name: &str| WriteOp::Command(Command::Volume(VolumeChange::Copy { name: name.into(), node: None, is_planned: false }));
         world.workload.admin.todo.extend(OWN.map(ask));
         world.run_until(world.now + 8_000);
     }

@@ -15,12 +15,12 @@ use crate::{
         node::{Asked, Body, Process},
     },
 };
-use disco_core::logic::{raft::Supported, token};
+use disco_core::logic::{raft::SupportedCandidates, token};
 use disco_model::{
-    base::ids::{MemberId, NodeId, Ticket},
-    cluster::token::ShownToken,
+    base::ids::{MemberId, NodeId, RequestTicket},
+    cluster::token::PresentedToken,
     io::Input,
-    query::{Answer, LogFacts, ManagerAddress, Principal, Report, Request},
+    query::{Answer, LogFacts, ManagerAddress, NodeReport, Principal, Request},
     report::DOUBLED,
 };
 use std::rc::Rc;
@@ -31,8 +31,8 @@ const REPORT_TRIES_MAX: usize = 32;
 const ASKED_EVERY_MS: u64 = 10;
 
 /// Returns the token in the form that the driver passes to the replica after verifying that the client has the secret.
-pub fn shown(secret: &str) -> ShownToken {
-    ShownToken::new(secret, token::key_of(secret))
+pub fn shown(secret: &str) -> PresentedToken {
+    PresentedToken::new(secret, token::key_of(secret))
 }
 
 pub struct Call {
@@ -93,7 +93,7 @@ pub enum Caller {
 pub struct Reporting {
     host: usize,
     life: u64,
-    report: Report,
+    report: NodeReport,
     left: Vec<ManagerAddress>,
     /// Nodes that may have become managers. Each gets the report only if it proves to be a manager.
     others: Vec<ManagerAddress>,
@@ -181,7 +181,7 @@ impl World {
         {
             return;
         }
-        let ticket = Ticket(self.id());
+        let ticket = RequestTicket(self.id());
         let sender = match from {
             Endpoint::Host(host) => Some(self.machines[host].identity.node),
             Endpoint::Outside => None,
@@ -235,7 +235,7 @@ impl World {
     }
 
     /// Carries out `Effect::Reply`.
-    pub fn reply(&mut self, host: usize, ticket: Ticket, answer: Answer) {
+    pub fn reply(&mut self, host: usize, ticket: RequestTicket, answer: Answer) {
         let Some(running) = self.machines[host].running() else { return };
         let Some(asked) = running.tickets.remove(&ticket) else {
             panic!("violation: n{host} answered ticket {} twice, or without a request: {answer:?}", ticket.0);
@@ -299,7 +299,7 @@ impl World {
 
     // ---- reports
 
-    pub fn report(&mut self, host: usize, mut report: Report, try_in_order: Vec<ManagerAddress>, mut others: Vec<ManagerAddress>) {
+    pub fn report(&mut self, host: usize, mut report: NodeReport, try_in_order: Vec<ManagerAddress>, mut others: Vec<ManagerAddress>) {
         if self.mutant == Some(Mutant::FirstAddressReported) {
             report.address = self.machines[host].address.clone();
         }
@@ -307,7 +307,7 @@ impl World {
         if self.mutant == Some(Mutant::OneProcessNumber) {
             report.boot = 0;
         }
-        let is_starting = self.consensus(host).is_some_and(|consensus| consensus.supported() == Supported::NONE);
+        let is_starting = self.consensus(host).is_some_and(|consensus| consensus.supported() == SupportedCandidates::NONE);
         if self.mutant == Some(Mutant::ForgottenVote) && is_starting {
             // The mutant skips the wait for the other voters, because their answers would hide the effect of the forgotten vote.
             let input = Input::LogSeen(report.node, LogFacts { leads: true, ..LogFacts::default() });

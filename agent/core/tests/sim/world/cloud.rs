@@ -9,7 +9,7 @@
 use crate::world::node::memory_at;
 use disco_model::{
     base::ids::OperationId,
-    machines::instance::{InstanceSeen, InstanceState},
+    machines::instance::{InstanceObservation, InstanceState},
     query::LaunchRequest,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,7 +32,7 @@ pub struct Cloud {
     pub instances: BTreeMap<String, Instance>,
     pub by_operation: BTreeMap<OperationId, (String, LaunchRequest)>,
     /// Earlier lists of instances, each with the time until which it was correct.
-    past: VecDeque<(u64, Vec<InstanceSeen>)>,
+    past: VecDeque<(u64, Vec<InstanceObservation>)>,
     pub now: u64,
     /// The launch operations that were refused, and for which no later attempt has created a machine.
     pub refused: BTreeSet<OperationId>,
@@ -132,7 +132,7 @@ impl Cloud {
     }
 
     /// The provider's list of machines as it was `ago` milliseconds ago.
-    pub fn describe(&self, ago: u64) -> Vec<InstanceSeen> {
+    pub fn describe(&self, ago: u64) -> Vec<InstanceObservation> {
         let mut view = self.view(ago);
         view.retain(|seen| self.lists(&seen.id));
         view
@@ -143,18 +143,18 @@ impl Cloud {
     }
 
     /// A mutant: machines that are missing from the list are reported as terminated.
-    pub fn describe_unlisted_as_ended(&self) -> Vec<InstanceSeen> {
+    pub fn describe_unlisted_as_ended(&self) -> Vec<InstanceObservation> {
         let mut view = self.view(0);
         view.iter_mut().filter(|seen| !self.lists(&seen.id)).for_each(|seen| seen.state = InstanceState::Terminated);
         view
     }
 
-    fn view(&self, ago: u64) -> Vec<InstanceSeen> {
+    fn view(&self, ago: u64) -> Vec<InstanceObservation> {
         let then = self.now.saturating_sub(ago);
         if let Some((_, view)) = self.past.iter().find(|(until, _)| *until > then).filter(|_| ago > 0) {
             return view.clone();
         }
-        let seen = |(id, instance): (&String, &Instance)| InstanceSeen {
+        let seen = |(id, instance): (&String, &Instance)| InstanceObservation {
             id: id.clone(),
             operation: instance.operation,
             address: instance.address.clone(),

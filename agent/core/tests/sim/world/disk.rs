@@ -1,5 +1,5 @@
 //! A simulated disk: the data that a machine keeps when its process dies. The disk contains the keyring file and the store. The store
-//! applies each `Batch` as `agent/model/src/io.rs` describes.
+//! applies each `StorageBatch` as `agent/model/src/io.rs` describes.
 //!
 //! Batches are written one at a time. A crash loses all batches that are not durable. The batch that is being written may already be
 //! durable before the process is told so.
@@ -7,7 +7,7 @@
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::mutants::Mutant;
-use disco_model::io::{Batch, Keyring, LogRecord, Restored, Seat};
+use disco_model::io::{Keyring, LogRecord, RaftSeat, StorageBatch, StoredState};
 use std::collections::VecDeque;
 
 /// What happens to the batch that is being written when the process dies.
@@ -22,14 +22,14 @@ pub enum Tail {
 
 #[derive(Default)]
 pub struct Disk {
-    pub durable: Restored,
+    pub durable: StoredState,
     /// The former contents of the store that were set aside.
-    pub aside: Vec<Restored>,
+    pub aside: Vec<StoredState>,
     pub keyring: Option<Keyring>,
     /// True once a batch was written. From then on, this machine must not create a cluster.
     pub formed: bool,
     pub mutant: Option<Mutant>,
-    queue: VecDeque<(u64, Batch)>,
+    queue: VecDeque<(u64, StorageBatch)>,
     hard_state_before: Option<Vec<u8>>,
 }
 
@@ -39,7 +39,7 @@ impl Disk {
     }
 
     /// Queues a batch. Returns true if no other batch is queued, in which case the write begins now.
-    pub fn push(&mut self, number: u64, batch: Batch) -> bool {
+    pub fn push(&mut self, number: u64, batch: StorageBatch) -> bool {
         self.queue.push_back((number, batch));
         self.queue.len() == 1
     }
@@ -86,7 +86,7 @@ impl Disk {
     }
 
     /// A mutant: this batch is written at once, and then the process ends.
-    pub fn dies_with(&mut self, batch: Batch) {
+    pub fn dies_with(&mut self, batch: StorageBatch) {
         self.queue.clear();
         take(&mut self.durable, batch);
     }
@@ -111,12 +111,12 @@ impl Disk {
     }
 }
 
-fn take(store: &mut Restored, batch: Batch) {
+fn take(store: &mut StoredState, batch: StorageBatch) {
     if let Some(seat) = batch.seat {
-        *store = Restored::default();
+        *store = StoredState::default();
         store.member = match seat {
-            Seat::Take(member) => Some(member),
-            Seat::Leave => None,
+            RaftSeat::Take(member) => Some(member),
+            RaftSeat::Leave => None,
         };
     }
     if let Some(snapshot) = batch.snapshot {
@@ -136,7 +136,7 @@ fn take(store: &mut Restored, batch: Batch) {
     }
 }
 
-fn append(store: &mut Restored, entries: Vec<LogRecord>) {
+fn append(store: &mut StoredState, entries: Vec<LogRecord>) {
     let first = entries[0].index;
     for (expected, entry) in (first..).zip(&entries) {
         assert!(entry.index == expected, "violation: a batch has a gap at entry {expected}");

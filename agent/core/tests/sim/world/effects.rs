@@ -14,10 +14,10 @@ use crate::{
         node::{Body, Process},
     },
 };
-use disco_core::logic::{raft::Consensus, replica::Replica};
+use disco_core::logic::{raft::RaftNode, replica::Replica};
 use disco_model::{
-    io::{Effect, Input, Provided, ProviderCall},
-    machines::instance::{InstanceDesired, InstanceRecord, InstanceSeen, InstanceState},
+    io::{Effect, Input, ProviderCall, ProviderResult},
+    machines::instance::{InstanceDesired, InstanceObservation, InstanceRecord, InstanceState},
     query::{LaunchRequest, Principal},
     services::service_record::Rollout,
 };
@@ -254,7 +254,7 @@ impl World {
                 ProviderCall::Terminate { .. } => Count::TerminationsFailed,
                 _ => Count::CloudCallsFailed,
             });
-            let outcome = Provided::Failed { why: "request limit exceeded".into(), final_: false };
+            let outcome = ProviderResult::Failed { why: "request limit exceeded".into(), final_: false };
             return self.cloud_answers(host, life, id, outcome);
         }
         self.note(12, id, || format!("cloud carries out {call:?}"));
@@ -272,14 +272,14 @@ impl World {
                 _ => Count::CloudRepliesLost,
             });
             let final_ = self.mutant == Some(Mutant::NoAnswerTakenForFailure);
-            let outcome = Provided::Failed { why: "no answer within 3 s".into(), final_ };
+            let outcome = ProviderResult::Failed { why: "no answer within 3 s".into(), final_ };
             self.at(self.now + 3_000, Event::Tell { host, life: Some(life), input: Input::Provided { id, outcome } });
             return;
         }
         self.cloud_answers(host, life, id, outcome);
     }
 
-    fn cloud_does(&mut self, call: ProviderCall) -> Provided {
+    fn cloud_does(&mut self, call: ProviderCall) -> ProviderResult {
         match call {
             ProviderCall::Launch(request) => self.launch(request),
             ProviderCall::Describe { silent } => {
@@ -296,11 +296,12 @@ impl World {
                     seen.iter_mut().for_each(|seen| seen.memory = Some(machine(&seen.id).claimed_memory()));
                 }
                 if self.mutant != Some(Mutant::HangingCountsAsRunning) {
-                    let hangs = |seen: &&mut InstanceSeen| silent.contains(&seen.id) && self.hangs(self.cloud.instances[&seen.id].host);
+                    let hangs =
+                        |seen: &&mut InstanceObservation| silent.contains(&seen.id) && self.hangs(self.cloud.instances[&seen.id].host);
                     seen.iter_mut().filter(hangs).for_each(|seen| seen.state = InstanceState::Stopped);
                 }
                 self.add_zones(&mut seen);
-                Provided::Described(seen)
+                ProviderResult::Described(seen)
             }
             ProviderCall::Disk(call) => self.disk_called(call),
             ProviderCall::Start { id } => self.start_instance(&id),
@@ -320,24 +321,24 @@ impl World {
         }
     }
 
-    fn cloud_answers(&mut self, host: usize, life: u64, id: u64, outcome: Provided) {
+    fn cloud_answers(&mut self, host: usize, life: u64, id: u64, outcome: ProviderResult) {
         self.later(self.options.cloud_ms, Event::Tell { host, life: Some(life), input: Input::Provided { id, outcome } });
     }
 
-    fn launch(&mut self, request: LaunchRequest) -> Provided {
+    fn launch(&mut self, request: LaunchRequest) -> ProviderResult {
         let operation = request.operation;
         let host = self.machines.len();
         if self.cloud.refuses(operation, self.options.capacity) {
             self.counts.add(Count::LaunchesRefused);
             if self.mutant == Some(Mutant::RefusedLaunchCounts) {
-                return Provided::Launched { operation, id: format!("i-none-{}", request.ordinal), address: String::new() };
+                return ProviderResult::Launched { operation, id: format!("i-none-{}", request.ordinal), address: String::new() };
             }
-            return Provided::Failed { why: "the account's limit of vCPUs is reached (VcpuLimitExceeded)".into(), final_: true };
+            return ProviderResult::Failed { why: "the account's limit of vCPUs is reached (VcpuLimitExceeded)".into(), final_: true };
         }
         match self.cloud.launch(&request, host, self.mutant == Some(Mutant::LaunchWithoutClientToken), self.options.cloud_forgets) {
             Launch::Known { id, address } => {
                 self.counts.add(Count::LaunchRepeats);
-                Provided::Launched { operation, id, address }
+                ProviderResult::Launched { operation, id, address }
             }
             Launch::New { id, address } => {
                 self.counts.add(if self.cloud.late.contains(&id) { Count::LaunchesForgotten } else { Count::Launches });
@@ -347,18 +348,18 @@ impl World {
                 self.boot_later(host);
                 self.cloud.check_one_each();
                 self.workload.check_brakes(&self.cloud);
-                Provided::Launched { operation, id, address }
+                ProviderResult::Launched { operation, id, address }
             }
         }
     }
 
-    fn start_instance(&mut self, id: &str) -> Provided {
+    fn start_instance(&mut self, id: &str) -> ProviderResult {
         let Some(instance) = self.cloud.instances.get(id).filter(|instance| !instance.vanished) else {
-            return Provided::Failed { why: format!("there is no instance {id}"), final_: true };
+            return ProviderResult::Failed { why: format!("there is no instance {id}"), final_: true };
         };
         let (host, state) = (instance.host, instance.state);
         match state {
-            InstanceState::Terminated => return Provided::Failed { why: format!("{id} is terminated"), final_: true },
+            InstanceState::Terminated => return ProviderResult::Failed { why: format!("{id} is terminated"), final_: true },
             InstanceState::Stopped => {
                 self.counts.add(Count::InstancesStarted);
                 self.cloud.set(id, InstanceState::Pending);
@@ -372,23 +373,23 @@ impl World {
             }
             _ => {}
         }
-        Provided::Done
+        ProviderResult::Done
     }
 
-    fn stop_instance(&mut self, id: &str) -> Provided {
+    fn stop_instance(&mut self, id: &str) -> ProviderResult {
         let Some(instance) = self.cloud.instances.get(id) else {
-            return Provided::Failed { why: format!("there is no instance {id}"), final_: true };
+            return ProviderResult::Failed { why: format!("there is no instance {id}"), final_: true };
         };
         let host = instance.host;
         self.crash(host);
         self.tasks_end(host);
         self.cloud.set(id, InstanceState::Stopped);
-        Provided::Done
+        ProviderResult::Done
     }
 
-    pub fn terminate_instance(&mut self, id: &str) -> Provided {
+    pub fn terminate_instance(&mut self, id: &str) -> ProviderResult {
         let Some(instance) = self.cloud.instances.get(id) else {
-            return Provided::Failed { why: format!("there is no instance {id}"), final_: true };
+            return ProviderResult::Failed { why: format!("there is no instance {id}"), final_: true };
         };
         let host = instance.host;
         if instance.state != InstanceState::Terminated {
@@ -399,7 +400,7 @@ impl World {
             self.tasks_end(host);
             self.cloud.set(id, InstanceState::Terminated);
         }
-        Provided::Done
+        ProviderResult::Done
     }
 
     // ---- what the checkers see
@@ -474,7 +475,7 @@ impl World {
         let machine = &self.machines[host];
         let Some(Process::Running(running)) = &machine.process else { return };
         let (replica, from) = (&running.replica, running.watched_applied);
-        let Some(member) = replica.consensus().map(Consensus::member) else { return };
+        let Some(member) = replica.consensus().map(RaftNode::member) else { return };
         let rolls = replica.state().services.values().any(|service| service.roll == Rollout::InProgress);
         for index in from + 1..=replica.applied() {
             let Some(bytes) = machine.disk.entry(index) else { continue };
@@ -504,13 +505,13 @@ impl World {
         }
     }
 
-    pub fn consensus(&self, host: usize) -> Option<&Consensus> {
+    pub fn consensus(&self, host: usize) -> Option<&RaftNode> {
         self.replica(host)?.consensus()
     }
 
     /// The machine whose node considers itself the leader. If several nodes do, returns the machine with the highest term.
     pub fn leader(&self) -> Option<usize> {
-        let term = |host: usize| self.consensus(host).filter(|consensus| consensus.is_leader()).map(Consensus::term);
+        let term = |host: usize| self.consensus(host).filter(|consensus| consensus.is_leader()).map(RaftNode::term);
         let hosts = (0..self.machines.len()).filter(|host| !self.hangs(*host) && !self.old_disks.outcasts.contains(host));
         hosts.filter_map(|host| Some((term(host)?, host))).max().map(|(_, host)| host)
     }

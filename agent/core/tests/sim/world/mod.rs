@@ -37,7 +37,7 @@ use disco_model::{
     io::{Input, Keyring},
     machines::instance::InstanceState,
     network::certificate::CertificateCall,
-    projects::project::Project,
+    projects::project::ProjectName,
     query::{Answer, ManagerAddress, Principal},
 };
 use disk::{Disk, Tail};
@@ -151,14 +151,14 @@ pub enum Event {
     Scripted {
         host: usize,
         life: u64,
-        project: Project,
+        project: ProjectName,
         generation: u64,
         input: Box<Input>,
     },
     FencedWrite {
         host: usize,
         term: u64,
-        project: Project,
+        project: ProjectName,
     },
     /// The node asks for a certificate from the new CA.
     Renew {

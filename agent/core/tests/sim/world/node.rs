@@ -15,16 +15,16 @@ use crate::{
     world::{clock::Clock, disk::Disk, network::Endpoint},
 };
 use disco_core::logic::{
-    replica::{Build, Config, Genesis, Replica, Timings},
-    state::{Outcome, State},
+    replica::{BuildFeatures, Config, Genesis, Replica, Timings},
+    state::{CommandOutcome, State},
 };
 use disco_model::{
-    base::ids::{MemberId, NodeId, Ticket},
+    base::ids::{MemberId, NodeId, RequestTicket},
     cluster::{admin::AdminAccess, node::NodeState},
     command::{Command, KINDS_KNOWN, Proposal},
-    io::{Access, Keyring},
-    projects::project::Project,
-    query::{Admission, ManagerAddress, Principal, Request},
+    io::{AllowedCallers, Keyring},
+    projects::project::ProjectName,
+    query::{JoinAdmission, ManagerAddress, Principal, Request},
     services::task::TaskNumber,
     volumes::volume::VolumeChange,
 };
@@ -82,7 +82,7 @@ pub struct Machine {
     pub runtime: Runtime,
     /// For each project: how many of its script executors (processes that run cluster.js) have ended. Results from an executor that has
     /// ended are ignored.
-    pub executors: BTreeMap<Project, u64>,
+    pub executors: BTreeMap<ProjectName, u64>,
     pub lie: Option<Lie>,
     /// The newest kind of command that the machine's program understands.
     pub kinds_known: u32,
@@ -100,7 +100,7 @@ pub struct Identity {
     pub secret: String,
     /// The addresses that the node contacts in order to join. After the join, the last known addresses of the managers.
     pub seeds: Vec<ManagerAddress>,
-    pub admission: Option<Admission>,
+    pub admission: Option<JoinAdmission>,
 }
 
 /// The trial of a new program during an upgrade, simplified from `model::cluster::program`. If the new program ends before it is confirmed, the
@@ -128,8 +128,8 @@ pub struct Running {
     pub wake_at: u64,
     /// The applied log index when the checkers last looked.
     pub watched_applied: u64,
-    pub tickets: BTreeMap<Ticket, Asked>,
-    pub access: Option<Arc<Access>>,
+    pub tickets: BTreeMap<RequestTicket, Asked>,
+    pub access: Option<Arc<AllowedCallers>>,
     pub removed: BTreeSet<NodeId>,
 }
 
@@ -173,13 +173,13 @@ fn kind_at(address: &str) -> usize {
 }
 
 /// A mutant: a newer program that uses new commands at once, even if older programs cannot read them.
-fn apply_without_ceiling(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+fn apply_without_ceiling(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
     state.kinds_allowed = Some(KINDS_KNOWN);
     state.apply(index, term, proposal)
 }
 
 /// A mutant: if a node is lost, the state says that its volumes are on another node.
-fn apply_and_move_volumes(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+fn apply_and_move_volumes(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
     let lost = if let Command::NodeState { node, state: NodeState::Lost, .. } = &proposal.command { Some(*node) } else { None };
     let result = state.apply(index, term, proposal);
     let other = state.nodes.values().find(|node| node.state == NodeState::Ready).map(|node| node.id);
@@ -190,7 +190,7 @@ fn apply_and_move_volumes(state: &mut State, index: u64, term: u64, proposal: Pr
 }
 
 /// A mutant: the records of a removed node's volumes are removed, too.
-fn apply_and_forget_volumes(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+fn apply_and_forget_volumes(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
     if let (Command::NodeRemove(node), Some(volumes)) = (&proposal.command, &mut state.volumes) {
         volumes.by_name.retain(|_, volume| volume.node != *node);
     }
@@ -198,7 +198,7 @@ fn apply_and_forget_volumes(state: &mut State, index: u64, term: u64, proposal: 
 }
 
 /// A mutant: a volume is moved using its early copy, instead of the final copy that is made after the services have stopped.
-fn apply_and_keep_early_copy(state: &mut State, index: u64, term: u64, mut proposal: Proposal) -> (u64, Outcome) {
+fn apply_and_keep_early_copy(state: &mut State, index: u64, term: u64, mut proposal: Proposal) -> (u64, CommandOutcome) {
     let early = state.moving().and_then(|moving| moving.next_part()).filter(|part| !part.snapshot.is_empty());
     if let (Command::Volume(VolumeChange::Moved { snapshot, .. }), Some(early)) = (&mut proposal.command, early) {
         snapshot.clone_from(&early.snapshot);
@@ -207,7 +207,7 @@ fn apply_and_keep_early_copy(state: &mut State, index: u64, term: u64, mut propo
 }
 
 /// A mutant: when a volume is replaced with a restored copy, the tasks that use the old volume keep running.
-fn apply_and_keep_tasks(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+fn apply_and_keep_tasks(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
     let is_filled = matches!(proposal.command, Command::Volume(VolumeChange::Filled(_)));
     let wanted: Vec<TaskNumber> = state.tasks.values().filter(|task| is_filled && task.wanted).map(|task| task.number).collect();
     let result = state.apply(index, term, proposal);
@@ -216,7 +216,7 @@ fn apply_and_keep_tasks(state: &mut State, index: u64, term: u64, proposal: Prop
 }
 
 /// A mutant: the log entry that follows a `Noticed` entry clears the record of which problems were posted.
-fn apply_and_forget_notice(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+fn apply_and_forget_notice(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
     if state.noticed.is_some() && !matches!(proposal.command, Command::Noticed(_)) {
         state.noticed = Some(Default::default());
     }
@@ -224,7 +224,7 @@ fn apply_and_forget_notice(state: &mut State, index: u64, term: u64, proposal: P
 }
 
 /// A mutant: when a scheduled run ends, the state schedules the next run for the same time again.
-fn apply_and_forget_run(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+fn apply_and_forget_run(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
     let going = |state: &State| state.services.get(JOB).and_then(|job| job.runs.as_ref()).map_or(0, |runs| runs.going());
     let before = going(state);
     let result = state.apply(index, term, proposal);
@@ -294,7 +294,7 @@ impl Machine {
         self.identity.admission.is_some() || self.identity.genesis.is_some()
     }
 
-    fn build(&self) -> Build {
+    fn build(&self) -> BuildFeatures {
         let apply = match self.disk.mutant {
             Some(Mutant::SpreadOldFirst) => crate::services::moves::apply_old_first,
             Some(Mutant::CeilingIgnored) if self.kinds_known == KINDS_KNOWN => apply_without_ceiling,
@@ -308,7 +308,7 @@ impl Machine {
             Some(Mutant::CopyBesideItsVolume) => apply_and_keep_tasks,
             _ => State::apply,
         };
-        Build { kinds_known: self.kinds_known, apply }
+        BuildFeatures { kinds_known: self.kinds_known, apply }
     }
 
     /// Starts the `discod` of a node that has joined a cluster or is about to create one.

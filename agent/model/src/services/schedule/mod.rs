@@ -8,7 +8,7 @@ pub mod compat;
 mod cron;
 mod zone;
 
-pub use self::zone::{ClockChange, Zone};
+pub use self::zone::{ClockChange, ZoneRules};
 use self::{cron::Cron, zone::CHANGE_MINUTES_MAX};
 use crate::base::{ids::TaskNumber, units::utc};
 use alloc::{borrow::ToOwned, format, string::String, vec::Vec};
@@ -40,7 +40,7 @@ pub struct Schedule {
 pub struct DeclaredZone {
     #[n(0)]
     pub name: String,
-    /// See `Zone::parse`.
+    /// See `ZoneRules::parse`.
     #[n(1)]
     pub rule: String,
     /// The clock changes that come before the rule holds, oldest first. The rule holds from the last one on, and the first one also stands
@@ -52,8 +52,8 @@ pub struct DeclaredZone {
 impl DeclaredZone {
     /// # Errors
     /// The rule is malformed.
-    pub fn offsets(&self) -> Result<Zone, ScheduleError> {
-        Ok(Zone::parse(&self.rule)?.with_listed(self.listed.clone().unwrap_or_default()))
+    pub fn offsets(&self) -> Result<ZoneRules, ScheduleError> {
+        Ok(ZoneRules::parse(&self.rule)?.with_listed(self.listed.clone().unwrap_or_default()))
     }
 }
 
@@ -110,14 +110,14 @@ impl Schedule {
     }
 
     fn times(&self) -> Result<Times, ScheduleError> {
-        let zone = self.zone.as_ref().map_or(Ok(Zone::UTC), DeclaredZone::offsets);
+        let zone = self.zone.as_ref().map_or(Ok(ZoneRules::UTC), DeclaredZone::offsets);
         Ok(Times { cron: Cron::parse(&self.cron)?, zone: zone? })
     }
 }
 
 struct Times {
     cron: Cron,
-    zone: Zone,
+    zone: ZoneRules,
 }
 
 impl Times {
@@ -159,14 +159,14 @@ const PAST_MAX: usize = 60;
 
 /// What the state knows about the runs of a service with a schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Runs {
+pub struct ScheduledRuns {
     /// The time of the next run. It changes only when that run begins or is skipped, so it may be in the past. `None`: the leader has to
     /// compute it.
     #[n(0)]
     pub next_ms: Option<u64>,
     /// Oldest first.
     #[n(1)]
-    pub newest: Vec<Run>,
+    pub newest: Vec<ScheduledRun>,
     /// The most recent scheduled times for which a run began, oldest first. If the cluster's time is set back, these times come again, but
     /// do not start a second run.
     #[n(2)]
@@ -174,7 +174,7 @@ pub struct Runs {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Run {
+pub struct ScheduledRun {
     #[n(0)]
     pub task: TaskNumber,
     /// The scheduled time. The run may have begun later.
@@ -194,7 +194,7 @@ pub struct RunEnd {
     pub failure: Option<String>,
 }
 
-impl Runs {
+impl ScheduledRuns {
     pub fn going(&self) -> usize {
         self.newest.iter().filter(|run| run.ended.is_none()).count()
     }
@@ -213,7 +213,7 @@ impl Runs {
     pub fn begin(&mut self, task: TaskNumber, due_ms: u64) {
         self.past.push(due_ms);
         self.past.drain(..self.past.len().saturating_sub(PAST_MAX));
-        self.newest.push(Run { task, due_ms, ended: None });
+        self.newest.push(ScheduledRun { task, due_ms, ended: None });
     }
 
     /// Records the end of a run, unless it is recorded already. Forgets the oldest ended run if there are more than `RUNS_KEPT`.
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn the_newest_ended_runs_and_all_unfinished_ones_are_kept() {
-        let mut runs = Runs::default();
+        let mut runs = ScheduledRuns::default();
         runs.begin(TaskNumber(1), 0);
         for number in 2..=9 {
             runs.begin(TaskNumber(number), number * MINUTE_MS);

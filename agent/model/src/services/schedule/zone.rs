@@ -21,33 +21,33 @@ pub struct ClockChange {
     pub ahead: i16,
 }
 
-pub struct Zone {
+pub struct ZoneRules {
     /// `None`: UTC.
     rule: Option<TimeZone>,
     /// See `DeclaredZone::listed`.
     listed: Vec<ClockChange>,
 }
 
-impl Zone {
-    pub const UTC: Zone = Zone { rule: None, listed: Vec::new() };
+impl ZoneRules {
+    pub const UTC: ZoneRules = ZoneRules { rule: None, listed: Vec::new() };
 
     /// An empty rule means UTC. So a node in UTC never has the parser in memory.
     ///
     /// # Errors
     /// The rule is malformed.
-    pub fn parse(rule: &str) -> Result<Zone, ScheduleError> {
+    pub fn parse(rule: &str) -> Result<ZoneRules, ScheduleError> {
         if rule.is_empty() {
-            return Ok(Zone::UTC);
+            return Ok(ZoneRules::UTC);
         }
         let rule = TimeZone::posix(rule)
             .ok()
             .or_else(|| TimeZone::posix(&compat::with_long_names(rule)?).ok())
             .ok_or_else(|| ScheduleError::Rule(rule.to_owned()))?;
-        Ok(Zone { rule: Some(rule), listed: Vec::new() })
+        Ok(ZoneRules { rule: Some(rule), listed: Vec::new() })
     }
 
-    pub(super) fn with_listed(self, listed: Vec<ClockChange>) -> Zone {
-        Zone { listed, ..self }
+    pub(super) fn with_listed(self, listed: Vec<ClockChange>) -> ZoneRules {
+        ZoneRules { listed, ..self }
     }
 
     /// How many minutes local time is ahead of UTC at `minute`, which counts the minutes since 1970 in UTC.

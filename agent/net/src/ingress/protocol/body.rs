@@ -1,13 +1,13 @@
 //! Passes on a body as it arrives. The next piece is read only when the last one is sent, so a slow reader slows the sender.
 
 use super::{
-    fields::Fields,
-    framing::{Framing, Piece},
+    fields::HeaderFields,
+    framing::{BodyPiece, Framing},
     gzip::Gzip,
-    head::Length,
+    head::BodyLength,
     http2,
 };
-use crate::ingress::wire::{Wire, buffer::Buffer};
+use crate::ingress::wire::{WireStream, buffer::Buffer};
 use h2::{Reason, RecvStream, SendStream};
 use std::{
     io::{self, ErrorKind, Write},
@@ -16,70 +16,72 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-pub(crate) enum Source {
-    Http1(Rc<Wire>, Framing),
+pub(crate) enum BodySource {
+    Http1(Rc<WireStream>, Framing),
     Http2(RecvStream),
     Text(Buffer),
 }
 
-impl Source {
+impl BodySource {
     pub(crate) fn has_ended(&self) -> bool {
         match self {
-            Source::Http1(_, framing) => *framing == Framing::Length(0),
-            Source::Http2(stream) => stream.is_end_stream(),
-            Source::Text(text) => text.is_empty(),
+            BodySource::Http1(_, framing) => *framing == Framing::Length(0),
+            BodySource::Http2(stream) => stream.is_end_stream(),
+            BodySource::Text(text) => text.is_empty(),
         }
     }
 
     /// Drops the part that has arrived. If that is all, the connection can carry another request.
     pub(crate) fn discard(&mut self) {
-        if let Source::Http1(wire, framing) = self {
+        if let BodySource::Http1(wire, framing) = self {
             let _ = framing.take(&mut wire.input.borrow_mut());
         }
     }
 
     pub(crate) fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while !self.has_ended() && matches!(ready!(self.poll_piece(cx)), Ok(Piece::Data(_))) {}
+        while !self.has_ended() && matches!(ready!(self.poll_piece(cx)), Ok(BodyPiece::Data(_))) {}
         Poll::Ready(())
     }
 
-    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Piece>> {
+    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPiece>> {
         Poll::Ready(Ok(match self {
-            Source::Http1(wire, framing) => loop {
+            BodySource::Http1(wire, framing) => loop {
                 if let Some(piece) = framing.take(&mut wire.input.borrow_mut())? {
                     break piece;
                 }
                 match ready!(wire.poll_fill(cx))? {
                     true => {}
-                    false if *framing == Framing::UntilClosed => break Piece::End(Fields::default()),
+                    false if *framing == Framing::UntilClosed => break BodyPiece::End(HeaderFields::default()),
                     false => return Poll::Ready(Err(ErrorKind::UnexpectedEof.into())),
                 }
             },
-            Source::Http2(stream) => match ready!(stream.poll_data(cx)).transpose().map_err(io::Error::other)? {
+            BodySource::Http2(stream) => match ready!(stream.poll_data(cx)).transpose().map_err(io::Error::other)? {
                 Some(data) => {
                     stream.flow_control().release_capacity(data.len()).map_err(io::Error::other)?;
-                    Piece::Data(Buffer::of(&data))
+                    BodyPiece::Data(Buffer::of(&data))
                 }
-                None => Piece::End(http2::read_fields(&ready!(stream.poll_trailers(cx)).map_err(io::Error::other)?.unwrap_or_default())),
+                None => {
+                    BodyPiece::End(http2::read_fields(&ready!(stream.poll_trailers(cx)).map_err(io::Error::other)?.unwrap_or_default()))
+                }
             },
-            Source::Text(text) => Piece::Data(mem::take(text)),
+            BodySource::Text(text) => BodyPiece::Data(mem::take(text)),
         }))
     }
 }
 
-pub(crate) enum Sink {
+pub(crate) enum BodySink {
     /// With what the head has promised, less what is written.
-    Http1(Rc<Wire>, Length),
+    Http1(Rc<WireStream>, BodyLength),
     Http2(SendStream<Buffer>),
 }
 
-impl Sink {
+impl BodySink {
     fn poll_flush(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
-        if let Sink::Http1(wire, _) = self { wire.poll_flush(cx) } else { Poll::Ready(Ok(())) }
+        if let BodySink::Http1(wire, _) = self { wire.poll_flush(cx) } else { Poll::Ready(Ok(())) }
     }
 
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Sink::Http2(stream) = self else { return self.poll_flush(cx) };
+        let BodySink::Http2(stream) = self else { return self.poll_flush(cx) };
         // What a stream reserves is missing for the others, however long its sender is silent.
         stream.reserve_capacity(1);
         while stream.capacity() == 0 {
@@ -89,9 +91,9 @@ impl Sink {
     }
 
     /// `end` has the trailers, if this is the last piece.
-    fn put(&mut self, data: Buffer, end: Option<Fields>) -> io::Result<()> {
+    fn put(&mut self, data: Buffer, end: Option<HeaderFields>) -> io::Result<()> {
         match self {
-            Sink::Http1(wire, Length::Streamed) => {
+            BodySink::Http1(wire, BodyLength::Streamed) => {
                 let mut output = wire.output.borrow_mut();
                 if !data.is_empty() {
                     write!(output, "{:x}\r\n", data.len())?;
@@ -102,18 +104,18 @@ impl Sink {
                     output.push(b"\r\n");
                 }
             }
-            Sink::Http1(wire, length) => {
-                if let Length::Bytes(left) = length {
+            BodySink::Http1(wire, length) => {
+                if let BodyLength::Bytes(left) = length {
                     *left = left.checked_sub(data.len() as u64).filter(|left| *left == 0 || end.is_none()).ok_or(ErrorKind::InvalidData)?;
                 }
                 wire.output.borrow_mut().append(data);
             }
-            Sink::Http2(stream) => match end {
+            BodySink::Http2(stream) => match end {
                 Some(trailers) if trailers.bytes() > 0 => {
                     if !data.is_empty() {
                         stream.send_data(data, false).map_err(io::Error::other)?;
                     }
-                    stream.send_trailers(http2::write_fields(&trailers, Length::Unsaid)).map_err(io::Error::other)?;
+                    stream.send_trailers(http2::write_fields(&trailers, BodyLength::Unsaid)).map_err(io::Error::other)?;
                 }
                 end => stream.send_data(data, end.is_some()).map_err(io::Error::other)?,
             },
@@ -123,7 +125,7 @@ impl Sink {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum BodyStage {
     Reading,
     Writing,
     WritingEnd,
@@ -133,31 +135,37 @@ pub(crate) enum Stage {
 }
 
 /// Moves one body from a source to a sink that has got the head.
-pub(crate) struct Pump {
-    sink: Sink,
+pub(crate) struct BodyPump {
+    sink: BodySink,
     pub gzip: Option<Box<Gzip>>,
-    pub stage: Stage,
+    pub stage: BodyStage,
     pub sent_bytes: u64,
     /// A longer body is broken off, and `sent_bytes` is then above this.
     pub bytes_max: u64,
 }
 
-impl Pump {
-    pub(crate) fn new(sink: Sink, has_body: bool) -> Pump {
-        Pump { sink, gzip: None, stage: if has_body { Stage::Reading } else { Stage::WritingEnd }, sent_bytes: 0, bytes_max: u64::MAX }
+impl BodyPump {
+    pub(crate) fn new(sink: BodySink, has_body: bool) -> BodyPump {
+        BodyPump {
+            sink,
+            gzip: None,
+            stage: if has_body { BodyStage::Reading } else { BodyStage::WritingEnd },
+            sent_bytes: 0,
+            bytes_max: u64::MAX,
+        }
     }
 
     /// Gives the last stage. It may be polled again after that.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, source: &mut Source) -> Poll<Stage> {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, source: &mut BodySource) -> Poll<BodyStage> {
         loop {
             let next = match self.stage {
-                Stage::Reading => match source.poll_piece(cx) {
-                    Poll::Ready(Ok(Piece::Data(data))) if self.sent_bytes + data.len() as u64 > self.bytes_max => {
+                BodyStage::Reading => match source.poll_piece(cx) {
+                    Poll::Ready(Ok(BodyPiece::Data(data))) if self.sent_bytes + data.len() as u64 > self.bytes_max => {
                         self.sent_bytes += data.len() as u64;
                         Ok(self.break_off(cx))
                     }
-                    Poll::Ready(Ok(Piece::Data(data))) => self.put(data, source.has_ended().then(Fields::default)),
-                    Poll::Ready(Ok(Piece::End(mut trailers))) => {
+                    Poll::Ready(Ok(BodyPiece::Data(data))) => self.put(data, source.has_ended().then(HeaderFields::default)),
+                    Poll::Ready(Ok(BodyPiece::End(mut trailers))) => {
                         trailers.leave_connection();
                         // Some servers add trailers to the headers.
                         trailers
@@ -171,17 +179,17 @@ impl Pump {
                         _ => return Poll::Pending,
                     },
                 },
-                Stage::Writing => ready!(self.sink.poll_room(cx)).map(|()| Stage::Reading),
-                Stage::WritingEnd => ready!(self.sink.poll_flush(cx)).map(|()| Stage::Done),
+                BodyStage::Writing => ready!(self.sink.poll_room(cx)).map(|()| BodyStage::Reading),
+                BodyStage::WritingEnd => ready!(self.sink.poll_flush(cx)).map(|()| BodyStage::Done),
                 last => return Poll::Ready(last),
             };
-            self.stage = next.unwrap_or(Stage::SinkBroke);
+            self.stage = next.unwrap_or(BodyStage::SinkBroke);
         }
     }
 
     /// Tells the receiver of a tunnel that nothing more will come.
     pub(crate) fn close_sink(&self, cx: &Context<'_>) {
-        if let Sink::Http1(wire, _) = &self.sink {
+        if let BodySink::Http1(wire, _) = &self.sink {
             wire.close_output(cx);
         }
     }
@@ -189,29 +197,29 @@ impl Pump {
     /// Ready when the receiver has left. With HTTP/1, that counts only once all that it has sent is read.
     pub(crate) fn poll_gone(&mut self, cx: &mut Context<'_>, is_all_read: bool) -> Poll<()> {
         match &mut self.sink {
-            Sink::Http1(wire, _) if is_all_read => wire.socket.poll_end(cx),
-            Sink::Http1(..) => Poll::Pending,
-            Sink::Http2(stream) => stream.poll_reset(cx).map(drop),
+            BodySink::Http1(wire, _) if is_all_read => wire.socket.poll_end(cx),
+            BodySink::Http1(..) => Poll::Pending,
+            BodySink::Http2(stream) => stream.poll_reset(cx).map(drop),
         }
     }
 
-    fn put(&mut self, mut data: Buffer, end: Option<Fields>) -> io::Result<Stage> {
+    fn put(&mut self, mut data: Buffer, end: Option<HeaderFields>) -> io::Result<BodyStage> {
         if let Some(gzip) = &mut self.gzip {
             data = gzip.pack(&data, end.is_some())?;
         }
         self.sent_bytes += data.len() as u64;
-        let next = if end.is_some() { Stage::WritingEnd } else { Stage::Writing };
+        let next = if end.is_some() { BodyStage::WritingEnd } else { BodyStage::Writing };
         self.sink.put(data, end).map(|()| next)
     }
 
     /// Makes sure that the receiver does not take the part for the whole.
-    fn break_off(&mut self, cx: &Context<'_>) -> Stage {
+    fn break_off(&mut self, cx: &Context<'_>) -> BodyStage {
         let _ = self.sink.poll_flush(cx);
         match &mut self.sink {
-            Sink::Http2(stream) => stream.send_reset(Reason::INTERNAL_ERROR),
-            Sink::Http1(wire, Length::Unsaid) => wire.reset_when_closed(),
-            Sink::Http1(..) => {}
+            BodySink::Http2(stream) => stream.send_reset(Reason::INTERNAL_ERROR),
+            BodySink::Http1(wire, BodyLength::Unsaid) => wire.reset_when_closed(),
+            BodySink::Http1(..) => {}
         }
-        Stage::SourceBroke
+        BodyStage::SourceBroke
     }
 }

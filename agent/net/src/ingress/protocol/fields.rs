@@ -9,15 +9,15 @@ const LENGTHS_BYTES: usize = 8;
 const NAMED_MAX: usize = 16;
 
 #[derive(Debug, Default)]
-pub(crate) struct Fields(Buffer);
+pub(crate) struct HeaderFields(Buffer);
 
-impl Clone for Fields {
-    fn clone(&self) -> Fields {
-        Fields(Buffer::of(&self.0))
+impl Clone for HeaderFields {
+    fn clone(&self) -> HeaderFields {
+        HeaderFields(Buffer::of(&self.0))
     }
 }
 
-impl Fields {
+impl HeaderFields {
     pub(crate) fn add(&mut self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         let (name, value) = (name.as_ref(), value.as_ref());
         let start = self.0.len() + LENGTHS_BYTES;
@@ -110,9 +110,9 @@ impl Fields {
     }
 }
 
-impl From<&[httparse::Header<'_>]> for Fields {
-    fn from(headers: &[httparse::Header<'_>]) -> Fields {
-        let mut fields = Fields::default();
+impl From<&[httparse::Header<'_>]> for HeaderFields {
+    fn from(headers: &[httparse::Header<'_>]) -> HeaderFields {
+        let mut fields = HeaderFields::default();
         for header in headers {
             // A folded line (RFC 9112, 5.2).
             if header.value.contains(&b'\n') {

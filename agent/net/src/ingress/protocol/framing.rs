@@ -1,6 +1,6 @@
 //! Finds the end of a body in HTTP/1.1 (RFC 9112, 6.3 and 7.1).
 
-use super::fields::Fields;
+use super::fields::HeaderFields;
 use crate::ingress::wire::buffer::Buffer;
 use httparse::Status;
 use std::io::{self, ErrorKind};
@@ -9,10 +9,10 @@ use std::io::{self, ErrorKind};
 const LINES_BYTES_MAX: usize = 16 * 1024;
 const TRAILERS_MAX: usize = 100;
 
-pub(crate) enum Piece {
+pub(crate) enum BodyPiece {
     Data(Buffer),
     /// With the trailers.
-    End(Fields),
+    End(HeaderFields),
 }
 
 /// What comes next.
@@ -32,12 +32,12 @@ impl Framing {
     ///
     /// # Errors
     /// A chunk is malformed.
-    pub(super) fn take(&mut self, input: &mut Buffer) -> io::Result<Option<Piece>> {
+    pub(super) fn take(&mut self, input: &mut Buffer) -> io::Result<Option<BodyPiece>> {
         let mut data = Buffer::default();
         while !input.is_empty() {
             let (used, next) = match self {
                 Framing::Length(0) => break,
-                Framing::UntilClosed => return Ok(Some(Piece::Data(input.split(u64::MAX)))),
+                Framing::UntilClosed => return Ok(Some(BodyPiece::Data(input.split(u64::MAX)))),
                 Framing::Chunk(0) | Framing::Trailers if input.len() < 2 => break,
                 Framing::Chunk(0) if input.starts_with(b"\r\n") => (2, Framing::ChunkSize),
                 Framing::Chunk(0) => return Err(ErrorKind::InvalidData.into()),
@@ -62,19 +62,23 @@ impl Framing {
             input.skip(used);
             *self = next;
         }
-        Ok(if data.is_empty() { (*self == Framing::Length(0)).then(|| Piece::End(Fields::default())) } else { Some(Piece::Data(data)) })
+        Ok(if data.is_empty() {
+            (*self == Framing::Length(0)).then(|| BodyPiece::End(HeaderFields::default()))
+        } else {
+            Some(BodyPiece::Data(data))
+        })
     }
 
     #[cold]
-    fn take_trailers(&mut self, input: &mut Buffer) -> io::Result<Option<Piece>> {
+    fn take_trailers(&mut self, input: &mut Buffer) -> io::Result<Option<BodyPiece>> {
         let (used, trailers) = match httparse::parse_headers(input, &mut [httparse::EMPTY_HEADER; TRAILERS_MAX]) {
-            Ok(Status::Complete((used, lines))) if input[..used].ends_with(b"\r\n\r\n") => (used, Fields::from(lines)),
+            Ok(Status::Complete((used, lines))) if input[..used].ends_with(b"\r\n\r\n") => (used, HeaderFields::from(lines)),
             Ok(Status::Partial) if input.len() < LINES_BYTES_MAX => return Ok(None),
             _ => return Err(ErrorKind::InvalidData.into()),
         };
         input.skip(used);
         *self = Framing::Length(0);
-        Ok(Some(Piece::End(trailers)))
+        Ok(Some(BodyPiece::End(trailers)))
     }
 }
 
@@ -89,8 +93,8 @@ mod tests {
             input.push(part);
             while framing != Framing::Length(0) {
                 match framing.take(&mut input)? {
-                    Some(Piece::Data(data)) => got.append(data),
-                    Some(Piece::End(trailers)) => trailers.write(&mut got),
+                    Some(BodyPiece::Data(data)) => got.append(data),
+                    Some(BodyPiece::End(trailers)) => trailers.write(&mut got),
                     None => break,
                 }
             }

@@ -1,8 +1,8 @@
 //! Compresses answers, piece by piece.
 
 use super::{
-    fields::Fields,
-    head::{Answer, Length},
+    fields::HeaderFields,
+    head::{BodyLength, ResponseHead},
 };
 use crate::ingress::wire::buffer::Buffer;
 use flate2::{Compression, write::GzEncoder};
@@ -17,7 +17,7 @@ const BYTES_MIN: u64 = 1024;
 /// One thread serves all visitors, and higher levels gain little for much time.
 const LEVEL: u32 = 2;
 
-pub(crate) fn is_accepted(request: &Fields) -> bool {
+pub(crate) fn is_accepted(request: &HeaderFields) -> bool {
     request.items("accept-encoding").any(|item| {
         let mut parts = item.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
         let is_zero = |part: &[u8]| part.strip_prefix(b"q=").is_some_and(|weight| weight.iter().all(|byte| b"0.".contains(byte)));
@@ -25,7 +25,7 @@ pub(crate) fn is_accepted(request: &Fields) -> bool {
     })
 }
 
-pub(crate) fn is_worthwhile(answer: &Answer) -> bool {
+pub(crate) fn is_worthwhile(answer: &ResponseHead) -> bool {
     let kind = String::from_utf8_lossy(answer.fields.get("content-type").unwrap_or_default()).to_ascii_lowercase();
     let kind = kind.split(';').next().unwrap_or_default().trim();
     let is_text = kind.starts_with("text/") || ["json", "xml", "javascript", "/wasm", "/ttf", "/otf"].iter().any(|end| kind.ends_with(end));
@@ -33,15 +33,15 @@ pub(crate) fn is_worthwhile(answer: &Answer) -> bool {
     let is_stream = kind == "text/event-stream" || kind.starts_with("application/grpc");
     let is_fixed = answer.fields.get("content-encoding").is_some() || answer.fields.lists("cache-control", "no-transform");
     let is_whole = !matches!(answer.status, StatusCode::PARTIAL_CONTENT | StatusCode::SWITCHING_PROTOCOLS);
-    is_text && is_whole && !is_stream && !is_fixed && !matches!(answer.length, Length::Bytes(..BYTES_MIN))
+    is_text && is_whole && !is_stream && !is_fixed && !matches!(answer.length, BodyLength::Bytes(..BYTES_MIN))
 }
 
 pub(crate) struct Gzip(GzEncoder<Buffer>);
 
 impl Gzip {
     /// Also changes the head to that of the compressed answer.
-    pub(crate) fn begin(answer: &mut Answer) -> Box<Gzip> {
-        answer.length = Length::Streamed;
+    pub(crate) fn begin(answer: &mut ResponseHead) -> Box<Gzip> {
+        answer.length = BodyLength::Streamed;
         answer.fields.add("content-encoding", "gzip");
         answer.fields.set("accept-ranges", "");
         // A strong tag promises the same bytes (RFC 9110, 8.8.3).

@@ -1,6 +1,6 @@
 //! The heads of requests and answers, and their form in HTTP/1.1.
 
-use super::{fields::Fields, framing::Framing};
+use super::{fields::HeaderFields, framing::Framing};
 use crate::ingress::wire::buffer::Buffer;
 use disco_model::base::limits::{HEAD_BYTES_MAX, HEAD_LINES_MAX};
 use http::{Method, StatusCode, Version};
@@ -8,26 +8,26 @@ use httparse::{ParserConfig, Status};
 use std::mem::MaybeUninit;
 
 #[derive(Clone)]
-pub(crate) struct Request {
+pub(crate) struct RequestHead {
     pub method: Method,
     /// The path with its query.
     pub target: String,
     pub version: Version,
-    pub fields: Fields,
-    pub length: Length,
+    pub fields: HeaderFields,
+    pub length: BodyLength,
 }
 
-pub(crate) struct Answer {
+pub(crate) struct ResponseHead {
     pub status: StatusCode,
     /// The words after the status, unless they are the usual ones.
     pub reason: Option<Box<str>>,
-    pub fields: Fields,
-    pub length: Length,
+    pub fields: HeaderFields,
+    pub length: BodyLength,
 }
 
 /// What a head says about its body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Length {
+pub(crate) enum BodyLength {
     Unsaid,
     Bytes(u64),
     /// In chunks, or in the frames of HTTP/2.
@@ -35,7 +35,7 @@ pub(crate) enum Length {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flaw {
+pub(crate) enum HeadError {
     TooLarge,
     Malformed,
     /// Another program could find another end of the body. Attackers smuggle requests that way (RFC 9112, 6.1 and 11.2).
@@ -44,9 +44,9 @@ pub(crate) enum Flaw {
 
 /// Remembers how much of a head has been looked at, so that one that arrives byte by byte is not parsed for each byte.
 #[derive(Default)]
-pub(crate) struct Arrival(usize);
+pub(crate) struct HeadScanner(usize);
 
-impl Arrival {
+impl HeadScanner {
     fn may_be_whole(&mut self, input: &[u8]) -> bool {
         let seen = std::mem::replace(&mut self.0, input.len());
         let has_end = || input[seen.saturating_sub(2)..].windows(3).any(|end| matches!(end, [_, b'\n', b'\n'] | b"\n\r\n"));
@@ -57,17 +57,17 @@ impl Arrival {
     ///
     /// # Errors
     /// It cannot be passed on.
-    pub(crate) fn request(&mut self, input: &mut Buffer) -> Result<Option<Request>, Flaw> {
-        if self.may_be_whole(input) { Request::take(input) } else { Ok(None) }
+    pub(crate) fn request(&mut self, input: &mut Buffer) -> Result<Option<RequestHead>, HeadError> {
+        if self.may_be_whole(input) { RequestHead::take(input) } else { Ok(None) }
     }
 
     /// Takes a final answer's head from the input, and says whether the task keeps the connection open.
     ///
     /// # Errors
     /// It cannot be passed on.
-    pub(crate) fn answer(&mut self, input: &mut Buffer) -> Result<Option<(Answer, bool)>, Flaw> {
+    pub(crate) fn answer(&mut self, input: &mut Buffer) -> Result<Option<(ResponseHead, bool)>, HeadError> {
         while self.may_be_whole(input) {
-            match Answer::take(input)? {
+            match ResponseHead::take(input)? {
                 Some((answer, _)) if answer.status.is_informational() && answer.status != StatusCode::SWITCHING_PROTOCOLS => self.0 = 0,
                 other => return Ok(other),
             }
@@ -76,21 +76,21 @@ impl Arrival {
     }
 }
 
-impl Request {
+impl RequestHead {
     #[inline(never)]
-    fn take(input: &mut Buffer) -> Result<Option<Request>, Flaw> {
+    fn take(input: &mut Buffer) -> Result<Option<RequestHead>, HeadError> {
         let (mut lines, mut parsed) = ([const { MaybeUninit::uninit() }; HEAD_LINES_MAX], httparse::Request::new(&mut []));
         let Some(used) = size(parsed.parse_with_uninit_headers(input, &mut lines), input)? else { return Ok(None) };
-        let method = Method::from_bytes(parsed.method.unwrap_or_default().as_bytes()).map_err(|_| Flaw::Malformed)?;
+        let method = Method::from_bytes(parsed.method.unwrap_or_default().as_bytes()).map_err(|_| HeadError::Malformed)?;
         let version = if parsed.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
-        let fields = Fields::from(&*parsed.headers);
+        let fields = HeaderFields::from(&*parsed.headers);
         let length = match (declared_length(&fields)?, fields.items("transfer-encoding").count()) {
             (length, 0) => length,
-            (Length::Unsaid, 1) if version == Version::HTTP_11 && fields.lists("transfer-encoding", "chunked") => Length::Streamed,
-            _ => return Err(Flaw::AmbiguousEnd),
+            (BodyLength::Unsaid, 1) if version == Version::HTTP_11 && fields.lists("transfer-encoding", "chunked") => BodyLength::Streamed,
+            _ => return Err(HeadError::AmbiguousEnd),
         };
         let target = parsed.path.and_then(|target| target.split('#').next()).unwrap_or_default();
-        let mut request = Request { method, target: target.to_owned(), version, fields, length };
+        let mut request = RequestHead { method, target: target.to_owned(), version, fields, length };
         // The form for proxies, `GET http://host/path` (RFC 9112, 3.2.2).
         if !target.starts_with('/')
             && let Some((_, rest)) = target.split_once("://")
@@ -117,7 +117,7 @@ impl Request {
     }
 
     pub(crate) fn has_body(&self) -> bool {
-        !matches!(self.length, Length::Unsaid | Length::Bytes(0))
+        !matches!(self.length, BodyLength::Unsaid | BodyLength::Bytes(0))
     }
 
     pub(crate) fn keeps_connection(&self) -> bool {
@@ -130,13 +130,13 @@ impl Request {
     }
 }
 
-impl Answer {
-    pub(crate) fn new(status: StatusCode) -> Answer {
-        Answer { status, reason: None, fields: Fields::default(), length: Length::Unsaid }
+impl ResponseHead {
+    pub(crate) fn new(status: StatusCode) -> ResponseHead {
+        ResponseHead { status, reason: None, fields: HeaderFields::default(), length: BodyLength::Unsaid }
     }
 
     #[inline(never)]
-    fn take(input: &mut Buffer) -> Result<Option<(Answer, bool)>, Flaw> {
+    fn take(input: &mut Buffer) -> Result<Option<(ResponseHead, bool)>, HeadError> {
         let (mut lines, mut parsed) = ([const { MaybeUninit::uninit() }; HEAD_LINES_MAX], httparse::Response::new(&mut []));
         // The head is written anew, so no other program reads these sloppy forms.
         let status = ParserConfig::default()
@@ -146,17 +146,17 @@ impl Answer {
             .ignore_invalid_headers_in_responses(true)
             .parse_response_with_uninit_headers(&mut parsed, input, &mut lines);
         let Some(used) = size(status, input)? else { return Ok(None) };
-        let status = StatusCode::from_u16(parsed.code.unwrap_or_default()).map_err(|_| Flaw::Malformed)?;
+        let status = StatusCode::from_u16(parsed.code.unwrap_or_default()).map_err(|_| HeadError::Malformed)?;
         let reason = parsed.reason.filter(|reason| Some(*reason) != status.canonical_reason()).map(Box::from);
-        let fields = Fields::from(&*parsed.headers);
+        let fields = HeaderFields::from(&*parsed.headers);
         let length = match fields.items("transfer-encoding").last() {
             None => declared_length(&fields)?,
-            Some(coding) if coding.eq_ignore_ascii_case(b"chunked") => Length::Streamed,
-            Some(_) => Length::Unsaid,
+            Some(coding) if coding.eq_ignore_ascii_case(b"chunked") => BodyLength::Streamed,
+            Some(_) => BodyLength::Unsaid,
         };
         let stays = keeps_connection(parsed.version == Some(1), &fields);
         input.skip(used);
-        Ok(Some((Answer { status, reason, fields, length }, stays)))
+        Ok(Some((ResponseHead { status, reason, fields, length }, stays)))
     }
 
     /// Some answers have no body, whatever their head says (RFC 9112, 6.3).
@@ -171,45 +171,45 @@ impl Answer {
     }
 }
 
-impl Length {
+impl BodyLength {
     pub(crate) fn framing(self, if_unsaid: Framing) -> Framing {
         match self {
-            Length::Unsaid => if_unsaid,
-            Length::Bytes(bytes) => Framing::Length(bytes),
-            Length::Streamed => Framing::ChunkSize,
+            BodyLength::Unsaid => if_unsaid,
+            BodyLength::Bytes(bytes) => Framing::Length(bytes),
+            BodyLength::Streamed => Framing::ChunkSize,
         }
     }
 }
 
 /// # Errors
 /// `Content-Length` is no number, or has different ones.
-pub(super) fn declared_length(fields: &Fields) -> Result<Length, Flaw> {
-    fields.items("content-length").try_fold(Length::Unsaid, |known, digits| {
+pub(super) fn declared_length(fields: &HeaderFields) -> Result<BodyLength, HeadError> {
+    fields.items("content-length").try_fold(BodyLength::Unsaid, |known, digits| {
         let number = digits.iter().try_fold(0_u64, |sum, digit| sum.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into()));
-        let length = number.filter(|_| !digits.is_empty()).map(Length::Bytes);
-        length.filter(|length| [Length::Unsaid, *length].contains(&known)).ok_or(Flaw::AmbiguousEnd)
+        let length = number.filter(|_| !digits.is_empty()).map(BodyLength::Bytes);
+        length.filter(|length| [BodyLength::Unsaid, *length].contains(&known)).ok_or(HeadError::AmbiguousEnd)
     })
 }
 
-fn size(parsed: httparse::Result<usize>, input: &[u8]) -> Result<Option<usize>, Flaw> {
+fn size(parsed: httparse::Result<usize>, input: &[u8]) -> Result<Option<usize>, HeadError> {
     match parsed {
         Ok(Status::Complete(used)) if used <= HEAD_BYTES_MAX => Ok(Some(used)),
         Ok(Status::Partial) if input.len() <= HEAD_BYTES_MAX => Ok(None),
-        Ok(_) | Err(httparse::Error::TooManyHeaders) => Err(Flaw::TooLarge),
-        Err(_) => Err(Flaw::Malformed),
+        Ok(_) | Err(httparse::Error::TooManyHeaders) => Err(HeadError::TooLarge),
+        Err(_) => Err(HeadError::Malformed),
     }
 }
 
-fn keeps_connection(is_http11: bool, fields: &Fields) -> bool {
+fn keeps_connection(is_http11: bool, fields: &HeaderFields) -> bool {
     !fields.lists("connection", "close") && (is_http11 || fields.lists("connection", "keep-alive"))
 }
 
-fn write_lines(fields: &Fields, length: Length, to: &mut Buffer) {
+fn write_lines(fields: &HeaderFields, length: BodyLength, to: &mut Buffer) {
     fields.write(to);
     match length {
-        Length::Unsaid => to.push(b"\r\n"),
-        Length::Bytes(bytes) => to.push(b"content-length: ").push(itoa::Buffer::new().format(bytes).as_bytes()).push(b"\r\n\r\n"),
-        Length::Streamed => to.push(b"transfer-encoding: chunked\r\n\r\n"),
+        BodyLength::Unsaid => to.push(b"\r\n"),
+        BodyLength::Bytes(bytes) => to.push(b"content-length: ").push(itoa::Buffer::new().format(bytes).as_bytes()).push(b"\r\n\r\n"),
+        BodyLength::Streamed => to.push(b"transfer-encoding: chunked\r\n\r\n"),
     };
 }
 
@@ -221,7 +221,7 @@ mod tests {
     fn a_head_is_the_same_however_it_arrives() {
         let text = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200 Fine\nA: 1\nContent-Length: 2, 2\n\n";
         for step in 1..=text.len() {
-            let (mut arrival, mut input) = (Arrival::default(), Buffer::default());
+            let (mut arrival, mut input) = (HeadScanner::default(), Buffer::default());
             let found = text.chunks(step).find_map(|part| arrival.answer(input.push(part)).expect("it is sound"));
             let (mut answer, stays) = found.expect("it is whole");
             answer.fields.leave_connection();

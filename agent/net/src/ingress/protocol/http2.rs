@@ -1,10 +1,10 @@
-//! Connects the crate h2 to a `Wire`, and translates its heads.
+//! Connects the crate h2 to a `WireStream`, and translates its heads.
 
 use super::{
-    fields::Fields,
-    head::{Answer, Flaw, Length, Request, declared_length},
+    fields::HeaderFields,
+    head::{BodyLength, HeadError, RequestHead, ResponseHead, declared_length},
 };
-use crate::ingress::wire::{Wire, buffer::piece_bytes};
+use crate::ingress::wire::{WireStream, buffer::piece_bytes};
 use disco_model::base::limits::HEAD_LINES_MAX;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, header::CONTENT_LENGTH};
 use std::{
@@ -21,7 +21,7 @@ pub(crate) const UNSENT_BYTES: usize = 1024;
 pub(crate) const SMALL_FRAMES_BYTES: usize = 4 << 20;
 
 /// h2 flushes after nearly each frame. This only collects them: who polls the connection must flush the wire afterwards.
-pub(crate) struct Frames(pub Rc<Wire>);
+pub(crate) struct Frames(pub Rc<WireStream>);
 
 impl AsyncRead for Frames {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -68,13 +68,13 @@ impl AsyncWrite for Frames {
 
 /// # Errors
 /// The request cannot be passed on.
-pub(crate) fn read_request(parts: http::request::Parts, has_ended: bool) -> Result<Request, Flaw> {
+pub(crate) fn read_request(parts: http::request::Parts, has_ended: bool) -> Result<RequestHead, HeadError> {
     if parts.headers.len() > HEAD_LINES_MAX {
-        return Err(Flaw::TooLarge);
+        return Err(HeadError::TooLarge);
     }
     let fields = read_fields(&parts.headers);
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
-    let mut request = Request { method: parts.method, target, version: parts.version, length: length(&fields, has_ended)?, fields };
+    let mut request = RequestHead { method: parts.method, target, version: parts.version, length: length(&fields, has_ended)?, fields };
     if let Some(authority) = parts.uri.authority() {
         request.name_host(authority.as_str());
     }
@@ -83,23 +83,23 @@ pub(crate) fn read_request(parts: http::request::Parts, has_ended: bool) -> Resu
 
 /// # Errors
 /// The answer cannot be passed on.
-pub(crate) fn read_answer(parts: &http::response::Parts, has_ended: bool) -> Result<Answer, Flaw> {
+pub(crate) fn read_answer(parts: &http::response::Parts, has_ended: bool) -> Result<ResponseHead, HeadError> {
     let fields = read_fields(&parts.headers);
-    Ok(Answer { status: parts.status, reason: None, length: length(&fields, has_ended)?, fields })
+    Ok(ResponseHead { status: parts.status, reason: None, length: length(&fields, has_ended)?, fields })
 }
 
-fn length(fields: &Fields, has_ended: bool) -> Result<Length, Flaw> {
-    declared_length(fields).map(|length| if length == Length::Unsaid && !has_ended { Length::Streamed } else { length })
+fn length(fields: &HeaderFields, has_ended: bool) -> Result<BodyLength, HeadError> {
+    declared_length(fields).map(|length| if length == BodyLength::Unsaid && !has_ended { BodyLength::Streamed } else { length })
 }
 
-pub(super) fn read_fields(headers: &HeaderMap) -> Fields {
-    let mut fields = Fields::default();
+pub(super) fn read_fields(headers: &HeaderMap) -> HeaderFields {
+    let mut fields = HeaderFields::default();
     headers.iter().for_each(|(name, value)| fields.add(name, value));
     fields
 }
 
 /// `None`: HTTP/2 cannot carry its host or path.
-pub(crate) fn write_request(request: &Request, is_secure: bool) -> Option<http::Request<()>> {
+pub(crate) fn write_request(request: &RequestHead, is_secure: bool) -> Option<http::Request<()>> {
     let target = request.target.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60");
     let uri = Uri::builder().scheme(if is_secure { "https" } else { "http" }).authority(request.fields.get("host")?).path_and_query(target);
     let mut written = http::Request::builder().method(&request.method).uri(uri.build().ok()?).body(()).ok()?;
@@ -110,13 +110,13 @@ pub(crate) fn write_request(request: &Request, is_secure: bool) -> Option<http::
     Some(written)
 }
 
-pub(super) fn write_answer(answer: &Answer) -> http::Response<()> {
+pub(super) fn write_answer(answer: &ResponseHead) -> http::Response<()> {
     let mut written = http::Response::new(());
     (*written.status_mut(), *written.headers_mut()) = (answer.status, write_fields(&answer.fields, answer.length));
     written
 }
 
-pub(super) fn write_fields(fields: &Fields, length: Length) -> HeaderMap {
+pub(super) fn write_fields(fields: &HeaderFields, length: BodyLength) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(fields.iter().count() + 1);
     // httparse accepts no name or value that is refused here.
     for (name, value) in fields.iter() {
@@ -124,7 +124,7 @@ pub(super) fn write_fields(fields: &Fields, length: Length) -> HeaderMap {
             headers.append(name, value);
         }
     }
-    if let Length::Bytes(bytes) = length {
+    if let BodyLength::Bytes(bytes) = length {
         headers.insert(CONTENT_LENGTH, bytes.into());
     }
     headers

@@ -1,12 +1,12 @@
 //! The visitor's side of one request: where its body comes from, and where the answer goes.
 
 use super::{
-    body::{Pump, Sink, Source},
+    body::{BodyPump, BodySink, BodySource},
     framing::Framing,
-    head::{Answer, Length, Request},
+    head::{BodyLength, RequestHead, ResponseHead},
     http2,
 };
-use crate::ingress::wire::{Wire, buffer::Buffer};
+use crate::ingress::wire::{WireStream, buffer::Buffer};
 use h2::{RecvStream, server::SendResponse};
 use http::{Method, StatusCode, Version};
 use std::{
@@ -16,8 +16,8 @@ use std::{
 };
 
 pub(crate) struct Responder {
-    way: Way,
-    pub upload: Source,
+    way: ResponseChannel,
+    pub upload: BodySource,
     is_for_head: bool,
     /// The visitor sends the body only after `100 Continue`.
     awaits_invitation: bool,
@@ -25,31 +25,31 @@ pub(crate) struct Responder {
     pub stays: bool,
 }
 
-enum Way {
-    Http1(Rc<Wire>, Version),
+enum ResponseChannel {
+    Http1(Rc<WireStream>, Version),
     Http2(SendResponse<Buffer>),
 }
 
 impl Responder {
     /// Without a request, the head was unreadable.
-    pub(crate) fn http1(wire: &Rc<Wire>, request: Option<&Request>) -> Responder {
+    pub(crate) fn http1(wire: &Rc<WireStream>, request: Option<&RequestHead>) -> Responder {
         let framing = request.map_or(Framing::UntilClosed, |request| request.length.framing(Framing::Length(0)));
         let version = request.map_or(Version::HTTP_11, |request| request.version);
-        Responder::new(Way::Http1(wire.clone(), version), Source::Http1(wire.clone(), framing), request)
+        Responder::new(ResponseChannel::Http1(wire.clone(), version), BodySource::Http1(wire.clone(), framing), request)
     }
 
-    pub(crate) fn http2(stream: SendResponse<Buffer>, upload: RecvStream, request: Option<&Request>) -> Responder {
-        Responder::new(Way::Http2(stream), Source::Http2(upload), request)
+    pub(crate) fn http2(stream: SendResponse<Buffer>, upload: RecvStream, request: Option<&RequestHead>) -> Responder {
+        Responder::new(ResponseChannel::Http2(stream), BodySource::Http2(upload), request)
     }
 
-    fn new(way: Way, upload: Source, request: Option<&Request>) -> Responder {
-        let awaits = |it: &Request| it.has_body() && it.version != Version::HTTP_10 && it.fields.lists("expect", "100-continue");
+    fn new(way: ResponseChannel, upload: BodySource, request: Option<&RequestHead>) -> Responder {
+        let awaits = |it: &RequestHead| it.has_body() && it.version != Version::HTTP_10 && it.fields.lists("expect", "100-continue");
         Responder {
             way,
             upload,
             is_for_head: request.is_some_and(|request| request.method == Method::HEAD),
             awaits_invitation: request.is_some_and(awaits),
-            stays: request.is_some_and(Request::keeps_connection),
+            stays: request.is_some_and(RequestHead::keeps_connection),
         }
     }
 
@@ -60,54 +60,56 @@ impl Responder {
         }
         // If this fails, so does the upload.
         match &mut self.way {
-            Way::Http1(wire, _) => {
-                Answer::new(StatusCode::CONTINUE).write(&mut wire.output.borrow_mut());
+            ResponseChannel::Http1(wire, _) => {
+                ResponseHead::new(StatusCode::CONTINUE).write(&mut wire.output.borrow_mut());
                 let _ = std::future::poll_fn(|cx| wire.poll_flush(cx)).await;
             }
-            Way::Http2(stream) => drop(stream.send_informational(http2::write_answer(&Answer::new(StatusCode::CONTINUE)))),
+            ResponseChannel::Http2(stream) => {
+                drop(stream.send_informational(http2::write_answer(&ResponseHead::new(StatusCode::CONTINUE))))
+            }
         }
     }
 
     /// Ready when the visitor has left before `begin`. An upload that is on its way still reaches the task, or breaks by itself.
     pub(crate) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.way {
-            Way::Http1(wire, _) if self.upload.has_ended() => wire.socket.poll_end(cx),
-            Way::Http1(..) => Poll::Pending,
-            Way::Http2(stream) => stream.poll_reset(cx).map(drop),
+            ResponseChannel::Http1(wire, _) if self.upload.has_ended() => wire.socket.poll_end(cx),
+            ResponseChannel::Http1(..) => Poll::Pending,
+            ResponseChannel::Http2(stream) => stream.poll_reset(cx).map(drop),
         }
     }
 
     /// Writes the head. After status 101, `upload` is all that the visitor still sends. `None`: the visitor is gone.
-    pub(crate) fn begin(&mut self, mut answer: Answer, body: &Source) -> Option<Pump> {
+    pub(crate) fn begin(&mut self, mut answer: ResponseHead, body: &BodySource) -> Option<BodyPump> {
         if answer.fields.get("date").is_none() {
             answer.fields.add("date", httpdate::fmt_http_date(SystemTime::now()));
         }
         if answer.status == StatusCode::NO_CONTENT {
-            answer.length = Length::Unsaid;
+            answer.length = BodyLength::Unsaid;
         }
         let may_have_body = answer.may_have_body(self.is_for_head);
         let has_body = may_have_body && !body.has_ended();
         let (wire, version) = match &mut self.way {
-            Way::Http1(wire, version) => (wire, *version),
-            Way::Http2(stream) => {
-                return Some(Pump::new(Sink::Http2(stream.send_response(http2::write_answer(&answer), !has_body).ok()?), has_body));
+            ResponseChannel::Http1(wire, version) => (wire, *version),
+            ResponseChannel::Http2(stream) => {
+                return Some(BodyPump::new(BodySink::Http2(stream.send_response(http2::write_answer(&answer), !has_body).ok()?), has_body));
             }
         };
         if answer.status == StatusCode::SWITCHING_PROTOCOLS {
-            (answer.length, self.upload, self.stays) = (Length::Unsaid, Source::Http1(wire.clone(), Framing::UntilClosed), false);
+            (answer.length, self.upload, self.stays) = (BodyLength::Unsaid, BodySource::Http1(wire.clone(), Framing::UntilClosed), false);
         } else {
             answer.length = match answer.length {
-                _ if may_have_body && !has_body => Length::Bytes(0),
-                Length::Bytes(bytes) => Length::Bytes(bytes),
-                _ if has_body && version == Version::HTTP_11 => Length::Streamed,
-                _ => Length::Unsaid,
+                _ if may_have_body && !has_body => BodyLength::Bytes(0),
+                BodyLength::Bytes(bytes) => BodyLength::Bytes(bytes),
+                _ if has_body && version == Version::HTTP_11 => BodyLength::Streamed,
+                _ => BodyLength::Unsaid,
             };
-            self.stays &= self.upload.has_ended() && !(has_body && answer.length == Length::Unsaid);
+            self.stays &= self.upload.has_ended() && !(has_body && answer.length == BodyLength::Unsaid);
             if !self.stays || version == Version::HTTP_10 {
                 answer.fields.add("connection", if self.stays { "keep-alive" } else { "close" });
             }
         }
         answer.write(&mut wire.output.borrow_mut());
-        Some(Pump::new(Sink::Http1(wire.clone(), answer.length), has_body))
+        Some(BodyPump::new(BodySink::Http1(wire.clone(), answer.length), has_body))
     }
 }

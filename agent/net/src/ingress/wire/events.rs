@@ -61,7 +61,7 @@ pub(crate) fn now_ms() -> u64 {
 /// # Errors
 /// epoll(7) fails.
 pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
-    let bell = Arc::new(Bell { state: AtomicU8::new(AWAKE), file: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)? });
+    let bell = Arc::new(LoopWaker { state: AtomicU8::new(AWAKE), file: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)? });
     let (waker, mut future, begun) = (Waker::from(bell.clone()), pin!(future), Instant::now());
     let (mut list, mut looked_ms) = (Vec::with_capacity(256), 0);
     EVENTS.with(|events| {
@@ -131,13 +131,13 @@ const RUNG: u8 = 1;
 const ASLEEP: u8 = 2;
 
 /// Wakes the loop. Only another thread finds it asleep: that of async-io, which watches the daemon and `discod links`.
-struct Bell {
+struct LoopWaker {
     state: AtomicU8,
     file: OwnedFd,
 }
 
-impl Wake for Bell {
-    fn wake(self: Arc<Bell>) {
+impl Wake for LoopWaker {
+    fn wake(self: Arc<LoopWaker>) {
         if self.state.swap(RUNG, SeqCst) == ASLEEP {
             // Each write is an edge, so nobody needs to read the counter.
             let _ = rustix::io::write(&self.file, &1_u64.to_ne_bytes());
@@ -147,9 +147,9 @@ impl Wake for Bell {
 
 /// A deadline that may move. It belongs to one async task.
 #[derive(Default)]
-pub(crate) struct Alarm(Option<usize>);
+pub(crate) struct DeadlineTimer(Option<usize>);
 
-impl Alarm {
+impl DeadlineTimer {
     pub(crate) fn poll(&mut self, cx: &Context<'_>, at_ms: u64) -> Poll<()> {
         EVENTS.with(|events| {
             if at_ms <= events.now_ms.get() {
@@ -164,7 +164,7 @@ impl Alarm {
     }
 }
 
-impl Drop for Alarm {
+impl Drop for DeadlineTimer {
     fn drop(&mut self) {
         if let Some(key) = self.0 {
             let _ = EVENTS.try_with(|events| events.alarms.borrow_mut().remove(key));
@@ -174,7 +174,7 @@ impl Drop for Alarm {
 
 /// Polls for at most this long.
 pub(crate) fn within<T>(ms: u64, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> impl Future<Output = Option<T>> {
-    let (mut alarm, at_ms) = (Alarm::default(), now_ms().saturating_add(ms));
+    let (mut alarm, at_ms) = (DeadlineTimer::default(), now_ms().saturating_add(ms));
     poll_fn(move |cx| match poll(cx) {
         Poll::Ready(result) => Poll::Ready(Some(result)),
         Poll::Pending => alarm.poll(cx, at_ms).map(|()| None),

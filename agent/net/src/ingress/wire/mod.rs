@@ -31,7 +31,7 @@ pub(super) fn shrink() {
     events::shrink();
 }
 
-pub(super) struct Wire {
+pub(super) struct WireStream {
     pub socket: Socket,
     /// What has arrived, and nobody has taken yet.
     pub input: RefCell<Buffer>,
@@ -46,12 +46,12 @@ pub(super) struct Wire {
     is_broken: Cell<bool>,
 }
 
-impl Wire {
+impl WireStream {
     /// # Errors
     /// The kernel cannot watch another socket.
-    pub(super) fn new(file: OwnedFd) -> io::Result<Wire> {
+    pub(super) fn new(file: OwnedFd) -> io::Result<WireStream> {
         let (input, output, sealed, has_ended, is_broken, received_bytes) = Default::default();
-        Ok(Wire { socket: Socket::new(file)?, input, output, tls: None, sealed, has_ended, is_broken, received_bytes })
+        Ok(WireStream { socket: Socket::new(file)?, input, output, tls: None, sealed, has_ended, is_broken, received_bytes })
     }
 
     /// Begins TLS. What has been read already belongs to the handshake.

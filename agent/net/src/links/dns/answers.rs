@@ -1,8 +1,8 @@
 //! Decides what the name server answers. A task sees only the names of the services that it may call.
 
 use disco_model::{
-    network::table::{Address, Member, NetworkTable, Seat},
-    projects::project::Project,
+    network::table::{Ipv4Address, NetworkService, NetworkTable, TaskAddress},
+    projects::project::ProjectName,
     services::task::TaskNumber,
 };
 use simple_dns::{
@@ -28,36 +28,36 @@ const SEARCHES_MAX: usize = 32;
 
 /// How a task reaches others.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::links) enum Way {
+pub(in crate::links) enum NetworkAccess {
     Packets,
     /// Its node lacks root or a TUN device.
     Proxy,
 }
 
-pub(in crate::links) struct Asker<'a> {
+pub(in crate::links) struct DnsClient<'a> {
     table: &'a NetworkTable,
     service: &'a str,
-    pub member: &'a Member,
-    seat: &'a Seat,
-    way: Way,
+    pub member: &'a NetworkService,
+    seat: &'a TaskAddress,
+    way: NetworkAccess,
 }
 
 /// What one answer leaves for the next.
 #[derive(Default)]
-pub(in crate::links) struct Answers {
+pub(in crate::links) struct DnsResponder {
     turn: u32,
     /// Who has just learned that a name of the cluster has no IPv6 address.
     searches: VecDeque<(TaskNumber, String, Instant)>,
 }
 
-impl Answers {
+impl DnsResponder {
     /// `None`: the question is for an outside server.
-    pub(in crate::links) fn answer(&mut self, asker: &Asker, question: &[u8], is_udp: bool, now: Instant) -> Option<Vec<u8>> {
+    pub(in crate::links) fn answer(&mut self, asker: &DnsClient, question: &[u8], is_udp: bool, now: Instant) -> Option<Vec<u8>> {
         let inside = self.of_cluster(asker, question, is_udp, now);
         inside.or_else(|| asker.member.is_internal.then(|| failure(question, RCODE::NameError)))
     }
 
-    fn of_cluster(&mut self, asker: &Asker, question: &[u8], is_udp: bool, now: Instant) -> Option<Vec<u8>> {
+    fn of_cluster(&mut self, asker: &DnsClient, question: &[u8], is_udp: bool, now: Instant) -> Option<Vec<u8>> {
         let query = Packet::parse(question).ok().filter(|query| query.opcode() == OPCODE::StandardQuery)?;
         let [asked] = &query.questions[..] else { return None };
         let name = String::from_utf8(asked.qname.as_bytes().collect::<Vec<_>>().join(&b'.')).ok()?.to_ascii_lowercase();
@@ -101,14 +101,18 @@ impl Answers {
     }
 }
 
-impl<'a> Asker<'a> {
-    pub(in crate::links) fn find(table: &'a NetworkTable, way: Way, is_asker: impl Fn(&Seat) -> bool) -> Option<Asker<'a>> {
-        let seat = |member: &'a Member| member.seats.iter().find(|seat| is_asker(seat));
-        table.members.iter().find_map(|(service, member)| Some(Asker { table, service, member, seat: seat(member)?, way }))
+impl<'a> DnsClient<'a> {
+    pub(in crate::links) fn find(
+        table: &'a NetworkTable,
+        way: NetworkAccess,
+        is_asker: impl Fn(&TaskAddress) -> bool,
+    ) -> Option<DnsClient<'a>> {
+        let seat = |member: &'a NetworkService| member.seats.iter().find(|seat| is_asker(seat));
+        table.members.iter().find_map(|(service, member)| Some(DnsClient { table, service, member, seat: seat(member)?, way }))
     }
 
     /// `None`: it is not a name of the cluster.
-    fn addresses_of(&self, name: &str) -> Option<Vec<Address>> {
+    fn addresses_of(&self, name: &str) -> Option<Vec<Ipv4Address>> {
         let in_network = |network: &'a String| {
             let hosts = [network.replace('/', "_"), short(network).to_owned()];
             let host = hosts.iter().find_map(|ending| name.strip_suffix(&ending.to_ascii_lowercase())?.strip_suffix('.'))?;
@@ -129,7 +133,7 @@ impl<'a> Asker<'a> {
     }
 
     /// `only`: look in this network alone.
-    fn of_host(&self, name: &str, only: Option<&str>) -> Option<Vec<Address>> {
+    fn of_host(&self, name: &str, only: Option<&str>) -> Option<Vec<Ipv4Address>> {
         if let Some(members) = self.members_named(name, only) {
             return Some(members.into_iter().flat_map(|member| self.of_member(member)).collect());
         }
@@ -138,14 +142,14 @@ impl<'a> Asker<'a> {
         {
             let named = member.seats.iter().filter(|seat| has(&seat.names, name) && self.table.allows(self.service, service));
             // A task and its predecessor may have the same name.
-            let rank = |seat: &Seat| (seat.task == self.seat.task, seat.is_direct, seat.runs);
+            let rank = |seat: &TaskAddress| (seat.task == self.seat.task, seat.is_direct, seat.runs);
             let best = named.clone().map(rank).max();
             found.extend(named.filter(|seat| Some(rank(seat)) == best).filter_map(|seat| self.of_seat(member, seat)));
         }
         unless_empty(found)
     }
 
-    fn members_named(&self, name: &str, only: Option<&str>) -> Option<Vec<&'a Member>> {
+    fn members_named(&self, name: &str, only: Option<&str>) -> Option<Vec<&'a NetworkService>> {
         if let Some((_, target)) = self.member.links.iter().find(|(link, _)| only.is_none() && link.eq_ignore_ascii_case(name)) {
             // If the target does not exist, the name must not lead to an outside host either.
             return Some(Vec::from_iter(self.table.members.get(target)));
@@ -155,7 +159,7 @@ impl<'a> Asker<'a> {
             let is_named = |(network, names): (&String, &Vec<String>)| has(&names[..count.min(names.len())], name) && is_common(network);
             let named = || self.table.members.iter().filter(|(_, member)| member.networks.iter().any(is_named));
             // Two projects in one network often both have a `db`.
-            let own = Project::of(self.service);
+            let own = ProjectName::of(self.service);
             let has_own = named().any(|(service, _)| own.owns(service));
             unless_empty(named().filter(|(service, _)| !has_own || own.owns(service)).map(|(_, member)| member).collect())
         };
@@ -163,22 +167,22 @@ impl<'a> Asker<'a> {
         among_first(1).or_else(|| among_first(usize::MAX)).or_else(own)
     }
 
-    fn of_member(&self, member: &Member) -> Vec<Address> {
+    fn of_member(&self, member: &NetworkService) -> Vec<Ipv4Address> {
         if member.has_one_task && std::ptr::eq(member, self.member) {
             Vec::from_iter(self.of_seat(member, self.seat))
-        } else if self.way == Way::Packets && !member.answers.is_empty() {
+        } else if self.way == NetworkAccess::Packets && !member.answers.is_empty() {
             member.answers.clone()
         } else {
             Vec::from_iter(member.address())
         }
     }
 
-    fn of_seat(&self, member: &Member, seat: &Seat) -> Option<Address> {
-        if self.way == Way::Packets || seat.task == self.seat.task { Some(seat.address) } else { member.address() }
+    fn of_seat(&self, member: &NetworkService, seat: &TaskAddress) -> Option<Ipv4Address> {
+        if self.way == NetworkAccess::Packets || seat.task == self.seat.task { Some(seat.address) } else { member.address() }
     }
 
     /// A task also learns the names of its callers.
-    fn name_of(&self, address: Address) -> Option<&'a str> {
+    fn name_of(&self, address: Ipv4Address) -> Option<&'a str> {
         let (service, member) = self.table.members.iter().find(|(_, member)| member.blocks.contains(&address.block()))?;
         let of_seat = member.seats.iter().find(|seat| seat.address == address).and_then(|seat| seat.names.first());
         let name = of_seat.map_or(short(service), String::as_str);
@@ -218,8 +222,8 @@ fn reply_to<'a>(query: &Packet<'a>) -> Packet<'a> {
 }
 
 /// The address that a name like `2.4.77.10.in-addr.arpa` asks about.
-fn reversed(name: &str) -> Option<Address> {
-    Some(Address(name.strip_suffix(".in-addr.arpa")?.parse::<Ipv4Addr>().ok()?.to_bits().swap_bytes()))
+fn reversed(name: &str) -> Option<Ipv4Address> {
+    Some(Ipv4Address(name.strip_suffix(".in-addr.arpa")?.parse::<Ipv4Addr>().ok()?.to_bits().swap_bytes()))
 }
 
 /// A full name without its project.
@@ -243,38 +247,45 @@ mod tests {
     /// Each member has the block at `at`, and two tasks, whose numbers are their addresses.
     fn table() -> NetworkTable {
         let member = |at: u32, network: &str, names: &[&str]| {
-            let seat = |slot: u32| Seat {
+            let seat = |slot: u32| TaskAddress {
                 task: TaskNumber((at + 1 + slot).into()),
-                address: Address(at + 1 + slot),
+                address: Ipv4Address(at + 1 + slot),
                 runs: true,
                 names: vec![format!("{}-{slot}", names[0])],
-                ..Seat::default()
+                ..TaskAddress::default()
             };
             let networks = [(format!("shop/{network}"), names.iter().map(|name| (*name).to_owned()).collect())].into();
             let seats = (1..=if at == 112 { 100 } else { 2 }).map(seat).collect();
-            (format!("shop/{}", names[0]), Member { blocks: vec![Address(at)], seats, networks, ..Member::default() })
+            (format!("shop/{}", names[0]), NetworkService { blocks: vec![Ipv4Address(at)], seats, networks, ..NetworkService::default() })
         };
         let (mut web, mut db) = (member(16, "back", &["web"]), member(32, "back", &["db", "Store", "mail"]));
         web.1.links = [("mail".into(), "shop/smtp".into()), ("gone".into(), "gone".into())].into();
-        (db.1.answers, db.1.has_one_task, db.1.is_internal) = (vec![Address(34)], true, true);
+        (db.1.answers, db.1.has_one_task, db.1.is_internal) = (vec![Ipv4Address(34)], true, true);
         let others = [member(48, "back", &["cache", "store", "db"]), member(64, "out", &["smtp"]), member(80, "out", &["secret"])];
         let members = others.into_iter().chain([web, db, member(112, "back", &["many"])]).collect();
         NetworkTable { members, ..NetworkTable::default() }
     }
 
-    fn ask(answers: &mut Answers, (task, way): (u64, Way), name: &str, kind: TYPE, is_udp: bool, now: Instant) -> Option<Vec<u8>> {
+    fn ask(
+        answers: &mut DnsResponder,
+        (task, way): (u64, NetworkAccess),
+        name: &str,
+        kind: TYPE,
+        is_udp: bool,
+        now: Instant,
+    ) -> Option<Vec<u8>> {
         let (table, mut query) = (table(), Packet::new_query(7));
         query.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
-        let asker = Asker::find(&table, way, |seat| seat.task.0 == task).expect("the task has a seat");
+        let asker = DnsClient::find(&table, way, |seat| seat.task.0 == task).expect("the task has a seat");
         answers.answer(&asker, &query.build_bytes_vec().expect("a question"), is_udp, now)
     }
 
-    const WEB: (u64, Way) = (18, Way::Packets);
-    const DB: (u64, Way) = (35, Way::Packets);
+    const WEB: (u64, NetworkAccess) = (18, NetworkAccess::Packets);
+    const DB: (u64, NetworkAccess) = (35, NetworkAccess::Packets);
 
     #[test]
     fn a_task_finds_what_it_may_call() {
-        let (mut answers, now) = (Answers::default(), Instant::now());
+        let (mut answers, now) = (DnsResponder::default(), Instant::now());
         for (asker, name, kind, expected) in [
             (WEB, "dB", TYPE::A, "34"),
             (WEB, "mail", TYPE::A, "65"),
@@ -285,8 +296,8 @@ mod tests {
             (WEB, "cache.shop_back", TYPE::A, "49"),
             (WEB, "smtp-2", TYPE::A, "67"),
             (WEB, "tasks.cache", TYPE::A, "50 51"),
-            ((18, Way::Proxy), "db", TYPE::A, "33"),
-            ((35, Way::Proxy), "db", TYPE::A, "35"),
+            ((18, NetworkAccess::Proxy), "db", TYPE::A, "33"),
+            ((35, NetworkAccess::Proxy), "db", TYPE::A, "35"),
             (WEB, "secret", TYPE::A, "outside"),
             (WEB, "secret-1", TYPE::A, "outside"),
             (WEB, "secret.shop_out", TYPE::A, "outside"),
@@ -318,7 +329,7 @@ mod tests {
 
     #[test]
     fn a_long_answer_is_rotated_and_is_whole_only_over_tcp() {
-        let mut answers = Answers::default();
+        let mut answers = DnsResponder::default();
         let [udp, tcp] =
             [true, false].map(|is_udp| ask(&mut answers, WEB, "tasks.many", TYPE::A, is_udp, Instant::now()).expect("an answer"));
         assert!((500..=512).contains(&udp.len()));

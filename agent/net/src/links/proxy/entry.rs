@@ -4,10 +4,10 @@
 
 use super::{exit, join, routing};
 use crate::links::{
-    connection_slots::Place,
-    messages::{Kind, Open},
-    sleepers::Use,
-    state::{Shared, TABLES_DIFFER},
+    connection_slots::ConnectionSlot,
+    messages::{FrameKind, OpenRequest},
+    sleepers::AwakeGuard,
+    state::{LinksState, TABLES_DIFFER},
     transport::{
         carrier::{CONNECT, Carrier, OPENED, dial, within},
         relay,
@@ -16,8 +16,8 @@ use crate::links::{
 use disco_model::{
     base::{codec, ids::NodeId},
     network::{
-        link::{Endpoint, Target},
-        table::{Address, Seat},
+        link::{LinkDestination, TaskEndpoint},
+        table::{Ipv4Address, TaskAddress},
     },
     services::task::TaskNumber,
 };
@@ -45,15 +45,15 @@ pub(crate) enum Upstream {
     Socket(Async<TcpStream>),
     Carrier(Rc<Carrier>),
     /// To a task of this node that sleeps without connections. This process must relay it, to see its end.
-    Sleeper(Async<TcpStream>, Use),
+    Sleeper(Async<TcpStream>, AwakeGuard),
 }
 
 /// Connects the task of a seat to the service that has the address `to`, if it may call that.
 pub(in crate::links) fn serve_member(
-    shared: &Rc<Shared>,
+    shared: &Rc<LinksState>,
     caller: Async<TcpStream>,
-    is_caller: impl Fn(&Seat) -> bool,
-    to: Address,
+    is_caller: impl Fn(&TaskAddress) -> bool,
+    to: Ipv4Address,
     port: u16,
 ) {
     let setting = shared.setting();
@@ -71,7 +71,7 @@ pub(in crate::links) fn serve_member(
 
 /// Connects the caller to a task of the service `target`. `service`: the full name of the calling service, or empty for a visitor.
 pub(in crate::links) async fn serve(
-    shared: Rc<Shared>,
+    shared: Rc<LinksState>,
     caller: Async<TcpStream>,
     service: &str,
     target: &str,
@@ -93,7 +93,7 @@ fn reset(caller: &Async<TcpStream>) {
 }
 
 async fn connect(
-    shared: &Rc<Shared>,
+    shared: &Rc<LinksState>,
     caller: &Async<TcpStream>,
     service: &str,
     target: &str,
@@ -131,25 +131,25 @@ async fn connect(
 /// # Errors
 /// No task has accepted the connection. `QuotaExceeded`: one might have, if there were a place.
 pub(super) async fn connect_upstream<'a>(
-    shared: &'a Rc<Shared>,
+    shared: &'a Rc<LinksState>,
     service: Option<&str>,
     target: &str,
     port: u16,
     wanted: Option<TaskNumber>,
-) -> io::Result<(Option<TaskNumber>, Upstream, Option<Place<'a>>)> {
+) -> io::Result<(Option<TaskNumber>, Upstream, Option<ConnectionSlot<'a>>)> {
     let (service, for_ingress) = (service.unwrap_or_default(), service.is_none());
     let begun = Instant::now();
     let failed = |why: &str, is_last| shared.facts.borrow_mut().failed(service, target, why, is_last);
     loop {
         let setting = shared.setting();
-        let Target { endpoints, external, container, .. } = setting.table.targets.get(target).cloned().unwrap_or_default();
+        let LinkDestination { endpoints, external, container, .. } = setting.table.targets.get(target).cloned().unwrap_or_default();
         if let Some(address) = external {
             return dial(&address)
                 .await
                 .map(|socket| (None, Upstream::Socket(socket), None))
                 .inspect_err(|error| failed(&format!("{address}: {error}"), true));
         }
-        let mut open: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
+        let mut open: Vec<&TaskEndpoint> = endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
         // A task may open a port that it did not have before its sleep.
         if open.is_empty() && setting.table.network.iter().flat_map(|network| network.members.get(target)).any(|member| member.may_sleep())
         {
@@ -160,7 +160,7 @@ pub(super) async fn connect_upstream<'a>(
         let mut left = in_order(open, shared.turn.get());
         while let Some(endpoint) = take_next(&mut left, wanted, |node| shared.is_avoided(node)) {
             shared.turn.set(shared.turn.get().wrapping_add(1));
-            let open = Open {
+            let open = OpenRequest {
                 service: service.to_owned(),
                 target: target.to_owned(),
                 task: endpoint.task,
@@ -203,7 +203,7 @@ pub(super) async fn connect_upstream<'a>(
 }
 
 /// Rotates the list (round robin), so that all tasks get the same number of connections.
-fn in_order(mut endpoints: Vec<&Endpoint>, turn: usize) -> Vec<&Endpoint> {
+fn in_order(mut endpoints: Vec<&TaskEndpoint>, turn: usize) -> Vec<&TaskEndpoint> {
     if !endpoints.is_empty() {
         let first = turn % endpoints.len();
         endpoints.rotate_left(first);
@@ -213,12 +213,16 @@ fn in_order(mut endpoints: Vec<&Endpoint>, turn: usize) -> Vec<&Endpoint> {
 
 /// Removes and returns the task to try next. Tasks on nodes that have just failed come last. This includes nodes that failed during an
 /// earlier attempt for this connection.
-fn take_next<'a>(left: &mut Vec<&'a Endpoint>, wanted: Option<TaskNumber>, is_avoided: impl Fn(NodeId) -> bool) -> Option<&'a Endpoint> {
+fn take_next<'a>(
+    left: &mut Vec<&'a TaskEndpoint>,
+    wanted: Option<TaskNumber>,
+    is_avoided: impl Fn(NodeId) -> bool,
+) -> Option<&'a TaskEndpoint> {
     let next = (0..left.len()).min_by_key(|place| (is_avoided(left[*place].node), Some(left[*place].task) != wanted))?;
     Some(left.remove(next))
 }
 
-async fn to_this_node(shared: &Rc<Shared>, mut open: Open) -> io::Result<(Upstream, Option<Place<'_>>)> {
+async fn to_this_node(shared: &Rc<LinksState>, mut open: OpenRequest) -> io::Result<(Upstream, Option<ConnectionSlot<'_>>)> {
     let is_relayed = open.for_ingress && shared.setting().table.sleepers.contains_key(&open.task);
     let place = is_relayed.then(|| shared.places.take("", &open.target)).transpose()?;
     open.for_ingress &= !is_relayed;
@@ -232,11 +236,11 @@ async fn to_this_node(shared: &Rc<Shared>, mut open: Open) -> io::Result<(Upstre
 
 /// A visitor goes straight to a routed task if packets reach it. All others need a carrier.
 async fn to_other_node<'a>(
-    shared: &'a Rc<Shared>,
-    endpoint: &Endpoint,
-    open: &Open,
+    shared: &'a Rc<LinksState>,
+    endpoint: &TaskEndpoint,
+    open: &OpenRequest,
     has_choice: bool,
-) -> io::Result<(Upstream, Option<Place<'a>>)> {
+) -> io::Result<(Upstream, Option<ConnectionSlot<'a>>)> {
     if let Some(address) = endpoint.routed.filter(|_| open.service.is_empty() && shared.switch.has_tun()) {
         match Box::pin(over_lanes(shared, endpoint.node, address, open)).await {
             Ok(socket) => return Ok((Upstream::Socket(socket), None)),
@@ -251,7 +255,7 @@ async fn to_other_node<'a>(
     Ok((Upstream::Carrier(over_carrier(shared, endpoint, open, has_choice).await?), place))
 }
 
-async fn over_lanes(shared: &Rc<Shared>, node: NodeId, address: Address, open: &Open) -> io::Result<Async<TcpStream>> {
+async fn over_lanes(shared: &Rc<LinksState>, node: NodeId, address: Ipv4Address, open: &OpenRequest) -> io::Result<Async<TcpStream>> {
     within(CONNECT, routing::reach(shared, node)).await?;
     let socket = exit::dial_in_switch(shared, address, open.port, open).await?;
     sockopt::set_socket_keepalive(&socket, true)?;
@@ -262,7 +266,12 @@ async fn over_lanes(shared: &Rc<Shared>, node: NodeId, address: Address, open: &
 
 /// Opens the connection to a task on another node. `has_choice` says whether a third node also has a task that could take the connection.
 /// If so, this function fails after the first timeout instead of trying more carriers.
-pub(in crate::links) async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_choice: bool) -> io::Result<Rc<Carrier>> {
+pub(in crate::links) async fn over_carrier(
+    shared: &LinksState,
+    endpoint: &TaskEndpoint,
+    open: &OpenRequest,
+    has_choice: bool,
+) -> io::Result<Rc<Carrier>> {
     // Try the idle carriers first. They may have broken while they were idle, so if none of them works, open a new carrier.
     while let Some(carrier) = shared.existing(endpoint.node).await {
         match ask(shared, &carrier, open).await {
@@ -280,11 +289,11 @@ pub(in crate::links) async fn over_carrier(shared: &Shared, endpoint: &Endpoint,
 
 /// # Errors
 /// `ConnectionRefused` or `QuotaExceeded`: the other node has refused the connection, and the error's text gives its reason.
-async fn ask(shared: &Shared, carrier: &Rc<Carrier>, open: &Open) -> io::Result<()> {
-    carrier.tell(&shared.buffers, Kind::Open, &codec::encode(open)).await?;
+async fn ask(shared: &LinksState, carrier: &Rc<Carrier>, open: &OpenRequest) -> io::Result<()> {
+    carrier.tell(&shared.buffers, FrameKind::Open, &codec::encode(open)).await?;
     let answer = loop {
         match within(OPENED, carrier.next(&shared.buffers)).await {
-            Ok((Kind::Waking, _)) => {}
+            Ok((FrameKind::Waking, _)) => {}
             answer => break answer,
         }
     };
@@ -293,9 +302,9 @@ async fn ask(shared: &Shared, carrier: &Rc<Carrier>, open: &Open) -> io::Result<
         shared.avoid(carrier.node);
     }
     match answer? {
-        (Kind::Opened, _) => Ok(()),
-        (Kind::Refused, why) => Err(io::Error::new(ErrorKind::ConnectionRefused, String::from_utf8_lossy(&why).into_owned())),
-        (Kind::Full, why) => {
+        (FrameKind::Opened, _) => Ok(()),
+        (FrameKind::Refused, why) => Err(io::Error::new(ErrorKind::ConnectionRefused, String::from_utf8_lossy(&why).into_owned())),
+        (FrameKind::Full, why) => {
             // A full node must not pay for a handshake with each refusal.
             shared.keep(carrier.node, carrier.clone());
             Err(io::Error::new(ErrorKind::QuotaExceeded, String::from_utf8_lossy(&why).into_owned()))
@@ -311,7 +320,7 @@ mod tests {
 
     #[test]
     fn connections_take_turns_and_try_failed_nodes_last() {
-        let endpoint = |task, node| Endpoint {
+        let endpoint = |task, node| TaskEndpoint {
             task: TaskNumber(task),
             node: NodeId(node),
             address: String::new(),

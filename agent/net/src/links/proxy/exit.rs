@@ -5,10 +5,10 @@ use super::{join, routing};
 use crate::{
     lifecycle::runner,
     links::{
-        demand::Purpose,
-        messages::{Kind, ONLY_WAKE, Open},
-        sleepers::{Use, WAKES_WITHIN},
-        state::{KEPT_FOR, Shared},
+        demand::ConnectionPurpose,
+        messages::{FrameKind, ONLY_WAKE, OpenRequest},
+        sleepers::{AwakeGuard, WAKES_WITHIN},
+        state::{KEPT_FOR, LinksState},
         transport::{
             carrier::{CONNECT, Carrier, OPENED, resolve, within, without_delay},
             relay,
@@ -20,7 +20,7 @@ use disco_model::{
     network::{
         link::LinkTable,
         switch::INGRESS_HOPS,
-        table::{Address, NetworkTable},
+        table::{Ipv4Address, NetworkTable},
     },
     services::{
         docker::ContainerAddress,
@@ -51,17 +51,17 @@ const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
 ///
 /// # Errors
 /// The carrier is broken. This is normal when a node or a task ends.
-pub(in crate::links) async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<()> {
+pub(in crate::links) async fn serve(shared: Rc<LinksState>, socket: Async<TcpStream>) -> io::Result<()> {
     // Box the futures of the short-lived steps, so that their memory is freed while the connection stays open.
     let carrier = Box::pin(Carrier::accept(&shared.keys, socket)).await?;
     let first = within(UNUSED, carrier.next(&shared.buffers)).await?;
     match first {
-        (Kind::Offer, _) => {
+        (FrameKind::Offer, _) => {
             shared.take_offer(carrier);
             Ok(())
         }
-        (kind @ (Kind::Through | Kind::LaneThrough), node) => {
-            Box::pin(join::serve(&shared, carrier, &node, kind == Kind::LaneThrough)).await
+        (kind @ (FrameKind::Through | FrameKind::LaneThrough), node) => {
+            Box::pin(join::serve(&shared, carrier, &node, kind == FrameKind::LaneThrough)).await
         }
         _ => answer(&shared, carrier, first).await,
     }
@@ -72,14 +72,14 @@ pub(in crate::links) async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>
 ///
 /// # Errors
 /// As [`serve`].
-pub(in crate::links) async fn answer(shared: &Rc<Shared>, carrier: Carrier, mut message: (Kind, Vec<u8>)) -> io::Result<()> {
+pub(in crate::links) async fn answer(shared: &Rc<LinksState>, carrier: Carrier, mut message: (FrameKind, Vec<u8>)) -> io::Result<()> {
     loop {
         let open = match message {
-            (Kind::Open, open) => open,
-            (Kind::Lane, number) => return Box::pin(routing::serve(shared, carrier, &number)).await,
+            (FrameKind::Open, open) => open,
+            (FrameKind::Lane, number) => return Box::pin(routing::serve(shared, carrier, &number)).await,
             _ => return Err(ErrorKind::InvalidData.into()),
         };
-        let open: Open = codec::decode(&open).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
+        let open: OpenRequest = codec::decode(&open).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
         let connected = async {
             if !may_connect(&shared.setting().table, carrier.node, &open) {
                 return Err(io::Error::other(format!(
@@ -88,15 +88,19 @@ pub(in crate::links) async fn answer(shared: &Rc<Shared>, carrier: Carrier, mut 
                 )));
             }
             if open.port == ONLY_WAKE {
-                return if is_sleeper(shared, &open) { wake(shared, open.task, Purpose::Request).await.map(|_| None) } else { Ok(None) };
+                return if is_sleeper(shared, &open) {
+                    wake(shared, open.task, ConnectionPurpose::Request).await.map(|_| None)
+                } else {
+                    Ok(None)
+                };
             }
             Ok(Some((shared.places.take(&open.service, &open.target)?, connect(shared, &open).await?)))
         };
         let connected = Box::pin(while_waking(shared, &carrier, open.task, Box::pin(connected))).await?;
         match connected {
-            Ok(None) => carrier.tell(&shared.buffers, Kind::Opened, &[]).await?,
+            Ok(None) => carrier.tell(&shared.buffers, FrameKind::Opened, &[]).await?,
             Ok(Some((_place, (task, _use)))) => {
-                carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
+                carrier.tell(&shared.buffers, FrameKind::Opened, &[]).await?;
                 let relayed = relay::over_carrier(&shared.buffers, &task, &carrier).await;
                 if relayed.is_err() {
                     let _ = sockopt::set_socket_linger(&task, Some(Duration::ZERO));
@@ -104,7 +108,7 @@ pub(in crate::links) async fn answer(shared: &Rc<Shared>, carrier: Carrier, mut 
                 relayed?;
             }
             Err(error) => {
-                let kind = if error.kind() == ErrorKind::QuotaExceeded { Kind::Full } else { Kind::Refused };
+                let kind = if error.kind() == ErrorKind::QuotaExceeded { FrameKind::Full } else { FrameKind::Refused };
                 carrier.tell(&shared.buffers, kind, error.to_string().as_bytes()).await?;
             }
         }
@@ -112,12 +116,17 @@ pub(in crate::links) async fn answer(shared: &Rc<Shared>, carrier: Carrier, mut 
     }
 }
 
-fn is_sleeper(shared: &Shared, open: &Open) -> bool {
+fn is_sleeper(shared: &LinksState, open: &OpenRequest) -> bool {
     shared.setting().table.sleepers.get(&open.task).is_some_and(|sleeper| sleeper.service == open.target)
 }
 
 /// Awaits `work`. If the task is one that sleeps, tells the other node meanwhile that this one is still there.
-async fn while_waking<T>(shared: &Shared, carrier: &Carrier, task: TaskNumber, mut work: impl Future<Output = T> + Unpin) -> io::Result<T> {
+async fn while_waking<T>(
+    shared: &LinksState,
+    carrier: &Carrier,
+    task: TaskNumber,
+    mut work: impl Future<Output = T> + Unpin,
+) -> io::Result<T> {
     while shared.setting().table.sleepers.contains_key(&task) {
         let late = async {
             async_io::Timer::after(OPENED / 3).await;
@@ -125,14 +134,14 @@ async fn while_waking<T>(shared: &Shared, carrier: &Carrier, task: TaskNumber, m
         };
         match async { Some((&mut work).await) }.or(late).await {
             Some(done) => return Ok(done),
-            None => carrier.tell(&shared.buffers, Kind::Waking, &[]).await?,
+            None => carrier.tell(&shared.buffers, FrameKind::Waking, &[]).await?,
         }
     }
     Ok(work.await)
 }
 
 /// Waits until a task of this node is awake and listens. `None`: it never sleeps.
-pub(in crate::links) async fn wake(shared: &Shared, task: TaskNumber, purpose: Purpose) -> io::Result<Option<Use>> {
+pub(in crate::links) async fn wake(shared: &LinksState, task: TaskNumber, purpose: ConnectionPurpose) -> io::Result<Option<AwakeGuard>> {
     let setting = shared.setting();
     let Some((sleeper, used)) = setting.table.sleepers.get(&task).zip(shared.sleepers.begin_use(task, purpose)) else { return Ok(None) };
     let (begun, target) = (Instant::now(), sleeper.service.clone());
@@ -142,7 +151,7 @@ pub(in crate::links) async fn wake(shared: &Shared, task: TaskNumber, purpose: P
             Some(port) if sleeper.is_container => used.until_awake(Some(port)).await.map(drop),
             // Only a connection shows whether a program in the node's network listens.
             Some(port) => {
-                let open = Open { service: target.clone(), target, task, port, for_ingress: false, is_request: false };
+                let open = OpenRequest { service: target.clone(), target, task, port, for_ingress: false, is_request: false };
                 used.connect(port, async || connect_now(shared, &open).await).await.map(drop)
             }
             None => Ok(()),
@@ -152,9 +161,9 @@ pub(in crate::links) async fn wake(shared: &Shared, task: TaskNumber, purpose: P
     Ok(Some(used))
 }
 
-/// Like `connect_now`, but wakes a sleeping task first. The task stays awake as long as the `Use` exists.
-pub(in crate::links) async fn connect(shared: &Shared, open: &Open) -> io::Result<(Async<TcpStream>, Option<Use>)> {
-    match is_sleeper(shared, open).then(|| shared.sleepers.begin_use(open.task, Purpose::Request)).flatten() {
+/// Like `connect_now`, but wakes a sleeping task first. The task stays awake as long as the `AwakeGuard` exists.
+pub(in crate::links) async fn connect(shared: &LinksState, open: &OpenRequest) -> io::Result<(Async<TcpStream>, Option<AwakeGuard>)> {
+    match is_sleeper(shared, open).then(|| shared.sleepers.begin_use(open.task, ConnectionPurpose::Request)).flatten() {
         // Nothing says that it will ever listen there, so the caller waits only for the ports that it is known to have.
         Some(used) if !shared.setting().table.ports_of(&open.target).any(|port| port == open.port) => {
             let first = shared.setting().table.ports_of(&open.target).next();
@@ -171,7 +180,7 @@ pub(in crate::links) async fn connect(shared: &Shared, open: &Open) -> io::Resul
 
 /// A node may connect only on behalf of its own tasks, and only if their service may call the target. So a compromised node can reach only
 /// the services that its tasks may reach.
-fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
+fn may_connect(table: &LinkTable, node: NodeId, open: &OpenRequest) -> bool {
     let declared = table.callers.iter().find(|caller| caller.service == open.service && caller.target == open.target);
     let is_public = || table.targets.get(&open.target).is_some_and(|target| target.public_ports.contains(&open.port));
     let is_member = |network: &NetworkTable| {
@@ -186,7 +195,7 @@ fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
 ///
 /// # Errors
 /// The task does not run here, or does not listen on the port.
-async fn connect_now(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream>> {
+async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Async<TcpStream>> {
     let setting = shared.setting();
     let endpoints = setting.table.targets.get(&open.target).into_iter().flat_map(|target| &target.endpoints);
     let endpoint = endpoints.into_iter().find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);
@@ -255,7 +264,12 @@ async fn dial_with(address: SocketAddr, prepare: impl FnOnce(&OwnedFd) -> io::Re
 ///
 /// # Errors
 /// The runner gives no socket, or the task does not answer.
-pub(super) async fn dial_in_switch(shared: &Shared, address: Address, port: u16, open: &Open) -> io::Result<Async<TcpStream>> {
+pub(super) async fn dial_in_switch(
+    shared: &LinksState,
+    address: Ipv4Address,
+    port: u16,
+    open: &OpenRequest,
+) -> io::Result<Async<TcpStream>> {
     let socket = || shared.switch.socket(&shared.runner, open.for_ingress);
     // It is not the called node's fault if the runner is slow, so this error must not be `TimedOut`.
     let socket = within(OPENED, once_more_if_dropped(socket)).await.map_err(io::Error::other)?;
@@ -291,8 +305,8 @@ mod tests {
     use super::*;
     use crate::links::transport::carrier::dial;
     use disco_model::network::{
-        link::{Caller, Target},
-        table::{Member, Seat},
+        link::{AllowedCaller, LinkDestination},
+        table::{NetworkService, TaskAddress},
     };
     use futures_lite::future::block_on;
     use std::net::TcpListener;
@@ -326,27 +340,33 @@ mod tests {
 
     #[test]
     fn a_node_can_connect_only_for_services_that_it_runs_and_that_declare_the_link() {
-        let caller = |service: &str, target: &str, nodes: &[u64]| Caller {
+        let caller = |service: &str, target: &str, nodes: &[u64]| AllowedCaller {
             service: service.into(),
             target: target.into(),
             nodes: nodes.iter().copied().map(NodeId).collect(),
         };
-        let page = Target { public_ports: vec![80], ..Target::default() };
-        let member = |node, network: &str| Member {
-            seats: vec![Seat { node: NodeId(node), ..Seat::default() }],
+        let page = LinkDestination { public_ports: vec![80], ..LinkDestination::default() };
+        let member = |node, network: &str| NetworkService {
+            seats: vec![TaskAddress { node: NodeId(node), ..TaskAddress::default() }],
             networks: [(network.into(), vec![])].into(),
-            ..Member::default()
+            ..NetworkService::default()
         };
         let members = [("api".into(), member(5, "back")), ("db".into(), member(1, "back")), ("ads".into(), member(5, "front"))].into();
         let table = LinkTable {
             network: Some(NetworkTable { members, ..NetworkTable::default() }),
             callers: vec![caller("web", "db", &[2, 3]), caller("", "page", &[])],
-            targets: [("page".to_owned(), page), ("db".to_owned(), Target::default())].into(),
+            targets: [("page".to_owned(), page), ("db".to_owned(), LinkDestination::default())].into(),
             ..LinkTable::default()
         };
         let may = |node, service: &str, target: &str, port| {
-            let open =
-                Open { service: service.into(), target: target.into(), task: TaskNumber(1), port, for_ingress: false, is_request: false };
+            let open = OpenRequest {
+                service: service.into(),
+                target: target.into(),
+                task: TaskNumber(1),
+                port,
+                for_ingress: false,
+                is_request: false,
+            };
             may_connect(&table, NodeId(node), &open)
         };
         assert!(may(2, "web", "db", 5432) && may(3, "web", "db", 1));

@@ -8,8 +8,8 @@
 //! authenticates the caller as usual.
 
 use crate::links::{
-    messages::Kind,
-    state::Shared,
+    messages::FrameKind,
+    state::LinksState,
     transport::{
         carrier::{Carrier, OPENED, bear_with_pauses, within},
         relay,
@@ -17,7 +17,7 @@ use crate::links::{
 };
 use disco_model::{
     base::{codec, ids::NodeId},
-    network::link::Relay,
+    network::link::RelayNode,
 };
 use futures_lite::future::or;
 use std::{
@@ -29,13 +29,13 @@ use std::{
 ///
 /// # Errors
 /// As [`connect`].
-pub(super) async fn new_carrier(shared: &Shared, node: NodeId, address: &str, for_lane: bool) -> io::Result<Carrier> {
+pub(super) async fn new_carrier(shared: &LinksState, node: NodeId, address: &str, for_lane: bool) -> io::Result<Carrier> {
     let third = shared.setting().table.relay.clone().filter(|relay| relay.leads_to.contains(&node));
     let Some(third) = third else { return Carrier::connect(&shared.keys, node, address).await };
     let through = |kind| Box::pin(connect(shared, &third, node, kind));
-    match through(if for_lane { Kind::LaneThrough } else { Kind::Through }).await {
+    match through(if for_lane { FrameKind::LaneThrough } else { FrameKind::Through }).await {
         // The third node's process may be older than lanes.
-        Err(error) if for_lane && error.kind() == ErrorKind::UnexpectedEof => through(Kind::Through).await,
+        Err(error) if for_lane && error.kind() == ErrorKind::UnexpectedEof => through(FrameKind::Through).await,
         connected => connected,
     }
 }
@@ -44,12 +44,12 @@ pub(super) async fn new_carrier(shared: &Shared, node: NodeId, address: &str, fo
 ///
 /// # Errors
 /// `node` or `third` does not answer, or `third` refuses.
-async fn connect(shared: &Shared, third: &Relay, node: NodeId, kind: Kind) -> io::Result<Carrier> {
+async fn connect(shared: &LinksState, third: &RelayNode, node: NodeId, kind: FrameKind) -> io::Result<Carrier> {
     let carrier = Carrier::connect(&shared.keys, third.node, &third.address).await?;
     carrier.tell(&shared.buffers, kind, &codec::encode(&node)).await?;
     match within(OPENED, carrier.next(&shared.buffers)).await? {
-        (Kind::Opened, _) => Carrier::begin(&shared.keys, node, carrier.into_socket()?).await,
-        (Kind::Refused, why) => Err(io::Error::other(String::from_utf8_lossy(&why).into_owned())),
+        (FrameKind::Opened, _) => Carrier::begin(&shared.keys, node, carrier.into_socket()?).await,
+        (FrameKind::Refused, why) => Err(io::Error::other(String::from_utf8_lossy(&why).into_owned())),
         _ => Err(ErrorKind::InvalidData.into()),
     }
 }
@@ -59,7 +59,7 @@ async fn connect(shared: &Shared, third: &Relay, node: NodeId, kind: Kind) -> io
 ///
 /// # Errors
 /// The caller's connection is broken.
-pub(in crate::links) async fn serve(shared: &Rc<Shared>, caller: Carrier, message: &[u8], for_lane: bool) -> io::Result<()> {
+pub(in crate::links) async fn serve(shared: &Rc<LinksState>, caller: Carrier, message: &[u8], for_lane: bool) -> io::Result<()> {
     let wanted: NodeId = codec::decode(message).map_err(|_| ErrorKind::InvalidData)?;
     // A lane takes no place. It never ends by itself, so it would keep a predecessor running, and another lane can replace it.
     let place = (!for_lane).then(|| shared.places.take("", ""));
@@ -72,23 +72,23 @@ pub(in crate::links) async fn serve(shared: &Rc<Shared>, caller: Carrier, messag
     };
     match found {
         Ok(called) => {
-            caller.tell(&shared.buffers, Kind::Opened, &[]).await?;
+            caller.tell(&shared.buffers, FrameKind::Opened, &[]).await?;
             let (caller, called) = (caller.into_socket()?, called.into_socket()?);
             or(relay::between_sockets(&shared.buffers, &caller, &called), or(bear_with_pauses(&caller), bear_with_pauses(&called))).await
         }
-        Err(error) => caller.tell(&shared.buffers, Kind::Refused, error.to_string().as_bytes()).await,
+        Err(error) => caller.tell(&shared.buffers, FrameKind::Refused, error.to_string().as_bytes()).await,
     }
 }
 
 /// Takes an idle carrier that `node` has offered, and tells `node` that another node will take over the connection.
-async fn take(shared: &Shared, node: NodeId) -> io::Result<Carrier> {
+async fn take(shared: &LinksState, node: NodeId) -> io::Result<Carrier> {
     while let Some(carrier) = shared.existing(node).await.and_then(Rc::into_inner) {
         let announced = async {
-            carrier.tell(&shared.buffers, Kind::Join, &[]).await?;
+            carrier.tell(&shared.buffers, FrameKind::Join, &[]).await?;
             within(OPENED, carrier.next(&shared.buffers)).await
         };
         // A kept carrier may have broken while it was idle. In that case, try the next carrier.
-        if let Ok((Kind::Opened, _)) = announced.await {
+        if let Ok((FrameKind::Opened, _)) = announced.await {
             return Ok(carrier);
         }
     }

@@ -3,7 +3,7 @@
 //! reached at that port.
 
 use super::entry;
-use crate::{lifecycle::runner, links::state::Shared};
+use crate::{lifecycle::runner, links::state::LinksState};
 use disco_model::{
     network::link::link_address_on_node,
     services::{
@@ -51,7 +51,7 @@ enum Opened {
 impl Listeners {
     /// Opens and closes ports, as the table says. Returns whether something failed and must be tried again soon, for example because a task
     /// has not started yet.
-    pub(in crate::links) async fn follow(&mut self, shared: &Rc<Shared>) -> bool {
+    pub(in crate::links) async fn follow(&mut self, shared: &Rc<LinksState>) -> bool {
         let setting = shared.setting();
         let mut wanted: BTreeMap<TaskNumber, BTreeSet<LinkPort>> = BTreeMap::new();
         for link in &setting.table.links {
@@ -72,7 +72,7 @@ impl Listeners {
         again
     }
 
-    async fn open(&mut self, shared: &Rc<Shared>, task: TaskNumber, wanted: BTreeSet<LinkPort>) -> io::Result<()> {
+    async fn open(&mut self, shared: &Rc<LinksState>, task: TaskNumber, wanted: BTreeSet<LinkPort>) -> io::Result<()> {
         if let Some(Opened::NodeNetwork(open, _)) = self.tasks.get_mut(&task) {
             return open_on_node(shared, task, open, &wanted).await;
         }
@@ -121,14 +121,14 @@ fn process(pid: u32, started: u64) -> io::Result<Async<ProcessHandle>> {
 }
 
 /// Waits until the task's first process has ended.
-async fn until_ended(shared: Rc<Shared>, process: Async<ProcessHandle>) {
+async fn until_ended(shared: Rc<LinksState>, process: Async<ProcessHandle>) {
     let _ = process.readable().await;
     // Trigger an update of the listeners, because the task may be restarted and then needs new sockets.
     shared.has_changed();
 }
 
 async fn open_on_node(
-    shared: &Rc<Shared>,
+    shared: &Rc<LinksState>,
     task: TaskNumber,
     open: &mut BTreeMap<LinkPort, Task<()>>,
     wanted: &BTreeSet<LinkPort>,
@@ -151,7 +151,7 @@ async fn open_on_node(
 /// Opens a port, or takes it over from the predecessor. If this process lacks the permission, as it may for ports below 1024, it asks the
 /// runner to open the port.
 pub(in crate::links) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
-    shared: &Shared,
+    shared: &LinksState,
     address: SocketAddr,
     kind: SocketType,
     only_ipv6: bool,
@@ -184,7 +184,7 @@ pub(in crate::links) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
 
 /// Accepts connections until the task's first process has ended. Then closes the socket, which would otherwise keep the task's network
 /// namespace alive.
-async fn accept_redirected(shared: Rc<Shared>, socket: OwnedFd, task: TaskNumber, process: Async<ProcessHandle>) {
+async fn accept_redirected(shared: Rc<LinksState>, socket: OwnedFd, task: TaskNumber, process: Async<ProcessHandle>) {
     let Ok(listener) = Async::new(TcpListener::from(socket)) else { return };
     let accept = async {
         loop {
@@ -203,7 +203,7 @@ async fn accept_redirected(shared: Rc<Shared>, socket: OwnedFd, task: TaskNumber
     accept.or(until_ended(shared.clone(), process)).await;
 }
 
-pub(super) async fn accept_all(shared: Rc<Shared>, listener: Rc<Async<TcpListener>>, service: String, target: String, port: u16) {
+pub(super) async fn accept_all(shared: Rc<LinksState>, listener: Rc<Async<TcpListener>>, service: String, target: String, port: u16) {
     loop {
         let caller = accept_one(&listener).await;
         let (serving, service, target) = (shared.clone(), service.clone(), target.clone());

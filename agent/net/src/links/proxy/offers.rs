@@ -7,8 +7,8 @@
 
 use super::exit;
 use crate::links::{
-    messages::Kind,
-    state::{KEPT_FOR, Shared},
+    messages::FrameKind,
+    state::{KEPT_FOR, LinksState},
     transport::carrier::{Carrier, OPENED, within},
 };
 use disco_model::base::ids::NodeId;
@@ -27,11 +27,11 @@ const RENEWED: Duration = KEPT_FOR.saturating_sub(Duration::from_secs(10));
 
 /// The async tasks that offer carriers, one for each node and address.
 #[derive(Default)]
-pub(crate) struct Offers(BTreeMap<(NodeId, String), Task<()>>);
+pub(crate) struct CarrierOffers(BTreeMap<(NodeId, String), Task<()>>);
 
-impl Offers {
+impl CarrierOffers {
     /// Offers carriers to the nodes in the table, and to no others.
-    pub(in crate::links) fn follow(&mut self, shared: &Rc<Shared>) {
+    pub(in crate::links) fn follow(&mut self, shared: &Rc<LinksState>) {
         let setting = shared.setting();
         self.0.retain(|(node, address), _| setting.table.calls.get(node) == Some(address));
         for (node, address) in &setting.table.calls {
@@ -41,7 +41,7 @@ impl Offers {
     }
 }
 
-async fn keep_offering(shared: Rc<Shared>, node: NodeId, address: String) {
+async fn keep_offering(shared: Rc<LinksState>, node: NodeId, address: String) {
     loop {
         match offer(&shared, node, &address).await {
             Ok((carrier, first)) => {
@@ -49,7 +49,7 @@ async fn keep_offering(shared: Rc<Shared>, node: NodeId, address: String) {
                 // A broken carrier is normal when the other node or a task ends.
                 let serve = async move {
                     match first {
-                        (Kind::Join, _) => follow(&serving, carrier).await,
+                        (FrameKind::Join, _) => follow(&serving, carrier).await,
                         _ => exit::answer(&serving, carrier, first).await,
                     }
                 };
@@ -65,17 +65,17 @@ async fn keep_offering(shared: Rc<Shared>, node: NodeId, address: String) {
 }
 
 /// Offers a new carrier and waits until the other node uses it. Returns the first message.
-async fn offer(shared: &Shared, node: NodeId, address: &str) -> io::Result<(Carrier, (Kind, Vec<u8>))> {
+async fn offer(shared: &LinksState, node: NodeId, address: &str) -> io::Result<(Carrier, (FrameKind, Vec<u8>))> {
     let carrier = Carrier::connect(&shared.keys, node, address).await?;
-    carrier.tell(&shared.buffers, Kind::Offer, &[]).await?;
+    carrier.tell(&shared.buffers, FrameKind::Offer, &[]).await?;
     let first = within(RENEWED, carrier.next(&shared.buffers)).await?;
     Ok((carrier, first))
 }
 
 /// Handles a `Join` message: the other end has connected this carrier to a third node. Like this node, the third node accepts no incoming
 /// connections. Starts a new TLS session with the third node and serves that session. See the module `join`.
-async fn follow(shared: &Rc<Shared>, carrier: Carrier) -> io::Result<()> {
-    carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
+async fn follow(shared: &Rc<LinksState>, carrier: Carrier) -> io::Result<()> {
+    carrier.tell(&shared.buffers, FrameKind::Opened, &[]).await?;
     let carrier = Carrier::answer(&shared.keys, carrier.into_socket()?).await?;
     let first = within(OPENED, carrier.next(&shared.buffers)).await?;
     exit::answer(shared, carrier, first).await

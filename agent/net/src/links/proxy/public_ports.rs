@@ -3,7 +3,7 @@
 //! If another program has a port, the leader hears of it and takes the port out of the table.
 
 use super::listeners::{ACCEPT_AGAIN, accept_all, bind};
-use crate::{lifecycle::runner, links::state::Shared, share};
+use crate::{lifecycle::runner, links::state::LinksState, share};
 use disco_model::{
     network::link::{PortInUse, PublishedPort},
     services::runner::{LinkAnswer, LinkRequest},
@@ -35,7 +35,7 @@ pub(in crate::links) struct PublicPorts {
 
 impl PublicPorts {
     /// Opens the ports that are missing. Returns whether one has failed.
-    pub(in crate::links) async fn follow(&mut self, shared: &Rc<Shared>) -> bool {
+    pub(in crate::links) async fn follow(&mut self, shared: &Rc<LinksState>) -> bool {
         let (setting, mut closed, mut failed) = (shared.setting(), BTreeMap::new(), Vec::new());
         let table = &setting.table;
         let has_ports = table.all_published().chain(&table.published_6).chain(&table.awaited).next().is_some();
@@ -91,7 +91,7 @@ impl PublicPorts {
         }
     }
 
-    async fn find_holders(&mut self, shared: &Shared, failed: &[(&PublishedPort, bool, IpAddr)]) -> Vec<PortInUse> {
+    async fn find_holders(&mut self, shared: &LinksState, failed: &[(&PublishedPort, bool, IpAddr)]) -> Vec<PortInUse> {
         let (mut known, mut in_use) = (std::mem::take(&mut self.holders), Vec::new());
         for (port, only_ipv6, address) in failed {
             let (key, only_ipv6) = (((*port).clone(), *only_ipv6), *only_ipv6);
@@ -126,7 +126,7 @@ fn address_of(port: &PublishedPort, usual: IpAddr) -> Option<IpAddr> {
 }
 
 /// Returns the async task that holds the socket.
-async fn publish(shared: &Rc<Shared>, port: &PublishedPort, at: IpAddr, only_ipv6: bool) -> io::Result<Task<()>> {
+async fn publish(shared: &Rc<LinksState>, port: &PublishedPort, at: IpAddr, only_ipv6: bool) -> io::Result<Task<()>> {
     let (address, serving, port) = (SocketAddr::new(at, port.public), shared.clone(), port.clone());
     if !port.udp {
         let socket = bind(shared, address, SocketType::STREAM, only_ipv6).await?;
@@ -142,7 +142,7 @@ async fn publish(shared: &Rc<Shared>, port: &PublishedPort, at: IpAddr, only_ipv
 }
 
 /// Holds a UDP port. The kernel forwards its datagrams before they reach this socket, so those that arrive here are lost.
-async fn report_datagrams(shared: Rc<Shared>, socket: Rc<Async<UdpSocket>>, port: PublishedPort) {
+async fn report_datagrams(shared: Rc<LinksState>, socket: Rc<Async<UdpSocket>>, port: PublishedPort) {
     let _ = sockopt::set_socket_recv_buffer_size(&socket, 0);
     loop {
         if socket.recv_from(&mut [0]).await.is_ok() {

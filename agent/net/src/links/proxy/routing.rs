@@ -4,14 +4,14 @@
 
 use super::join;
 use crate::links::{
-    messages::{Kind, Setting},
-    state::{Shared, TABLES_DIFFER},
-    switch::Held,
+    messages::{FrameKind, LinksSettings},
+    state::{LinksState, TABLES_DIFFER},
+    switch::HeldPacket,
     transport::{
         carrier::{Carrier, OPENED, within},
         lanes::{LANES, Lane, Lanes},
         packets,
-        packets::{Head, LENGTH_BYTES, Owners, PACKET_BYTES_MAX},
+        packets::{AddressOwners, LENGTH_BYTES, PACKET_BYTES_MAX, PacketHeader},
     },
 };
 use async_io::Timer;
@@ -39,10 +39,10 @@ const AGAIN_BESIDE_OTHERS: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(20);
 
 /// Routes by this table from now on.
-pub(in crate::links) fn follow(shared: &Rc<Shared>, setting: Rc<Setting>) {
+pub(in crate::links) fn follow(shared: &Rc<LinksState>, setting: Rc<LinksSettings>) {
     let (switch, network) = (&shared.switch, setting.table.network.as_ref());
     if !Rc::ptr_eq(&switch.applied.replace(setting.clone()), &setting) {
-        switch.owners.replace(network.map(|network| Owners::new(setting.node, network)).unwrap_or_default());
+        switch.owners.replace(network.map(|network| AddressOwners::new(setting.node, network)).unwrap_or_default());
     }
     switch.lanes.borrow_mut().retain(|node, _| address_of(shared, *node).is_some());
     for held in switch.held.take().into_iter().filter(|held| held.since.elapsed() < TABLES_DIFFER) {
@@ -60,7 +60,7 @@ pub(in crate::links) fn follow(shared: &Rc<Shared>, setting: Rc<Setting>) {
 }
 
 /// Call this every few seconds.
-pub(in crate::links) fn rest(shared: &Rc<Shared>) {
+pub(in crate::links) fn rest(shared: &Rc<LinksState>) {
     let (switch, here) = (&shared.switch, shared.setting().node);
     switch.buffer.take();
     switch.held.borrow_mut().retain(|held| held.since.elapsed() < TABLES_DIFFER);
@@ -71,7 +71,7 @@ pub(in crate::links) fn rest(shared: &Rc<Shared>) {
 }
 
 /// Seeks a lane to the peers that have been used. Also to the lost ones, to learn whether their tasks can still be reached.
-fn reopen(shared: &Rc<Shared>) {
+fn reopen(shared: &Rc<LinksState>) {
     let setting = shared.switch.applied();
     let mut all = shared.switch.lanes.borrow_mut();
     for (node, peer) in setting.table.network.iter().filter(|_| shared.switch.has_tun()).flat_map(|network| &network.peers) {
@@ -82,11 +82,11 @@ fn reopen(shared: &Rc<Shared>) {
 }
 
 /// Where the daemon of a node listens. `None`: no lane may lead there.
-fn address_of(shared: &Shared, node: NodeId) -> Option<String> {
+fn address_of(shared: &LinksState, node: NodeId) -> Option<String> {
     shared.switch.applied().table.network.as_ref()?.peers.get(&node).filter(|_| shared.switch.has_tun()).map(|peer| peer.at.clone())
 }
 
-fn buffer(shared: &Shared) -> RefMut<'_, Vec<u8>> {
+fn buffer(shared: &LinksState) -> RefMut<'_, Vec<u8>> {
     let mut buffer = shared.switch.buffer.borrow_mut();
     if buffer.is_empty() {
         *buffer = vec![0; BUFFER_BYTES];
@@ -95,7 +95,7 @@ fn buffer(shared: &Shared) -> RefMut<'_, Vec<u8>> {
 }
 
 /// Sends the packets that the switch routes to other nodes, until the device is gone.
-pub(in crate::links) async fn send_all(shared: Rc<Shared>, tun: Rc<Async<File>>) {
+pub(in crate::links) async fn send_all(shared: Rc<LinksState>, tun: Rc<Async<File>>) {
     let mut batches = Vec::new();
     loop {
         match tun.read_with(|tun| send_some(&shared, tun, &mut batches)).await {
@@ -105,7 +105,7 @@ pub(in crate::links) async fn send_all(shared: Rc<Shared>, tun: Rc<Async<File>>)
     }
 }
 
-fn send_some(shared: &Rc<Shared>, mut tun: &File, batches: &mut Vec<Rc<Lane>>) -> io::Result<()> {
+fn send_some(shared: &Rc<LinksState>, mut tun: &File, batches: &mut Vec<Rc<Lane>>) -> io::Result<()> {
     let mut buffer = buffer(shared);
     let (plain, sealed) = buffer.split_at_mut(LENGTH_BYTES + PACKET_BYTES_MAX);
     let (mut cost, mut read) = (0, Ok(()));
@@ -131,8 +131,8 @@ fn send_some(shared: &Rc<Shared>, mut tun: &File, batches: &mut Vec<Rc<Lane>>) -
 }
 
 /// False: the table has no other node for the packet. Adds the lane to `batches` if it needs `send_batch`.
-fn try_send(shared: &Rc<Shared>, framed: &[u8], sealed: &mut [u8], batches: &mut Vec<Rc<Lane>>) -> bool {
-    let Some(head) = Head::parse(&framed[LENGTH_BYTES..]) else { return true };
+fn try_send(shared: &Rc<LinksState>, framed: &[u8], sealed: &mut [u8], batches: &mut Vec<Rc<Lane>>) -> bool {
+    let Some(head) = PacketHeader::parse(&framed[LENGTH_BYTES..]) else { return true };
     let Some(node) = shared.switch.owners.borrow().of(head.target).filter(|node| *node != shared.setting().node) else { return false };
     let mut all = shared.switch.lanes.borrow_mut();
     let (lanes, number) = (all.entry(node).or_default(), head.flow % LANES);
@@ -148,8 +148,8 @@ fn try_send(shared: &Rc<Shared>, framed: &[u8], sealed: &mut [u8], batches: &mut
 }
 
 /// False: by this table, the packet is not from `sender` or not for this node.
-fn try_deliver(shared: &Shared, sender: NodeId, packet: &[u8]) -> bool {
-    let Some(head) = Head::parse(packet) else { return true };
+fn try_deliver(shared: &LinksState, sender: NodeId, packet: &[u8]) -> bool {
+    let Some(head) = PacketHeader::parse(packet) else { return true };
     let is_admitted = shared.switch.owners.borrow().admits(head, sender, shared.setting().node);
     if is_admitted && let Some(tun) = &*shared.switch.tun.borrow() {
         // A packet that the kernel does not take is lost, as in any router.
@@ -158,11 +158,11 @@ fn try_deliver(shared: &Shared, sender: NodeId, packet: &[u8]) -> bool {
     is_admitted
 }
 
-fn hold(shared: &Shared, sender: Option<NodeId>, bytes: &[u8]) {
+fn hold(shared: &LinksState, sender: Option<NodeId>, bytes: &[u8]) {
     let (mut all, now) = (shared.switch.held.borrow_mut(), Instant::now());
     all.retain(|held| now - held.since < TABLES_DIFFER);
     if all.iter().filter(|held| held.sender == sender).map(|held| held.bytes.len().max(PACKET_COST)).sum::<usize>() < HELD_BYTES_MAX {
-        all.push(Held { sender, bytes: bytes.to_vec(), since: now });
+        all.push(HeldPacket { sender, bytes: bytes.to_vec(), since: now });
     }
 }
 
@@ -170,7 +170,7 @@ fn hold(shared: &Shared, sender: Option<NodeId>, bytes: &[u8]) {
 ///
 /// # Errors
 /// None opens.
-pub(super) async fn reach(shared: &Rc<Shared>, node: NodeId) -> io::Result<()> {
+pub(super) async fn reach(shared: &Rc<LinksState>, node: NodeId) -> io::Result<()> {
     let opening = match shared.switch.lanes.borrow_mut().entry(node).or_default() {
         lanes if lanes.is_open() => return Ok(()),
         lanes => Some(begin_to_open(shared, node, lanes, 0)).filter(|_| lanes.failure.is_none()),
@@ -182,7 +182,7 @@ pub(super) async fn reach(shared: &Rc<Shared>, node: NodeId) -> io::Result<()> {
 }
 
 /// Lanes to one node open one after the other. Returns `Lanes::opening`.
-fn begin_to_open(shared: &Rc<Shared>, node: NodeId, lanes: &mut Lanes, number: u8) -> Rc<OnceCell<()>> {
+fn begin_to_open(shared: &Rc<LinksState>, node: NodeId, lanes: &mut Lanes, number: u8) -> Rc<OnceCell<()>> {
     let begin = || {
         let ended = Rc::new(OnceCell::new());
         shared.executor.spawn(open_and_carry(shared.clone(), node, number, ended.clone())).detach();
@@ -191,7 +191,7 @@ fn begin_to_open(shared: &Rc<Shared>, node: NodeId, lanes: &mut Lanes, number: u
     lanes.opening.get_or_insert_with(begin).clone()
 }
 
-async fn open_and_carry(shared: Rc<Shared>, node: NodeId, number: u8, ended: Rc<OnceCell<()>>) {
+async fn open_and_carry(shared: Rc<LinksState>, node: NodeId, number: u8, ended: Rc<OnceCell<()>>) {
     let is_paused =
         |lanes: &Lanes| lanes.refused.is_some_and(|at| at.elapsed() < if lanes.is_open() { AGAIN_BESIDE_OTHERS } else { AGAIN });
     while shared.switch.lanes.borrow().get(&node).is_some_and(is_paused) {
@@ -212,10 +212,10 @@ async fn open_and_carry(shared: Rc<Shared>, node: NodeId, number: u8, ended: Rc<
     }
 }
 
-async fn open(shared: &Shared, node: NodeId, number: u8) -> io::Result<Rc<Lane>> {
+async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<Lane>> {
     let address = address_of(shared, node).ok_or_else(|| io::Error::other("the node is not part of this node's network"))?;
     let ask = async |carrier: Rc<Carrier>| {
-        carrier.tell(&shared.buffers, Kind::Lane, &[number]).await?;
+        carrier.tell(&shared.buffers, FrameKind::Lane, &[number]).await?;
         let lane = Lane::new(carrier, number);
         let explain = |error: io::Error| match error.kind() {
             ErrorKind::UnexpectedEof => io::Error::other("the node takes no packets from this one"),
@@ -241,7 +241,7 @@ async fn open(shared: &Shared, node: NodeId, number: u8) -> io::Result<Rc<Lane>>
 ///
 /// # Errors
 /// This node exchanges no packets with that one.
-pub(in crate::links) async fn serve(shared: &Rc<Shared>, carrier: Carrier, message: &[u8]) -> io::Result<()> {
+pub(in crate::links) async fn serve(shared: &Rc<LinksState>, carrier: Carrier, message: &[u8]) -> io::Result<()> {
     let (number, begun) = (*message.first().ok_or(ErrorKind::InvalidData)?, Instant::now());
     while address_of(shared, carrier.node).is_none() {
         if begun.elapsed() >= TABLES_DIFFER {
@@ -256,7 +256,7 @@ pub(in crate::links) async fn serve(shared: &Rc<Shared>, carrier: Carrier, messa
 }
 
 /// Uses a lane until it ends.
-async fn carry(shared: &Rc<Shared>, lane: Rc<Lane>) {
+async fn carry(shared: &Rc<LinksState>, lane: Rc<Lane>) {
     let (node, begun) = (lane.carrier.node, Instant::now());
     if address_of(shared, node).is_none() {
         return;
@@ -279,7 +279,7 @@ async fn carry(shared: &Rc<Shared>, lane: Rc<Lane>) {
 }
 
 /// Changes the lanes to a node, if it is still a peer.
-fn change(shared: &Shared, node: NodeId, change: impl FnOnce(&mut Lanes)) {
+fn change(shared: &LinksState, node: NodeId, change: impl FnOnce(&mut Lanes)) {
     if let Some(lanes) = shared.switch.lanes.borrow_mut().get_mut(&node) {
         let had_failed = lanes.failure.is_some();
         change(lanes);
@@ -290,7 +290,7 @@ fn change(shared: &Shared, node: NodeId, change: impl FnOnce(&mut Lanes)) {
 }
 
 /// Waits for data, and delivers the packets in it. Returns whether there were any.
-async fn receive(shared: &Shared, lane: &Lane) -> io::Result<bool> {
+async fn receive(shared: &LinksState, lane: &Lane) -> io::Result<bool> {
     let (sender, mut has_packets) = (lane.carrier.node, false);
     let mut deliver = |packet: &[u8]| {
         has_packets = true;

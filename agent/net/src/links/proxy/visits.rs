@@ -2,8 +2,8 @@
 
 use super::entry::{Upstream, connect_upstream};
 use crate::links::{
-    messages::{Visit, Visited},
-    state::Shared,
+    messages::{UpstreamReply, UpstreamRequest},
+    state::LinksState,
     transport::relay,
 };
 use disco_model::services::task::TaskNumber;
@@ -21,15 +21,15 @@ use std::{
 /// in the backlog of a task.
 const TURNS: usize = 64;
 
-/// Answers each [`Visit`]. The answer goes to the socket that was sent along with the `Visit`.
+/// Answers each [`UpstreamRequest`]. The answer goes to the socket that was sent along with the `UpstreamRequest`.
 ///
 /// # Errors
 /// The other process has closed the connection.
-pub(in crate::links) async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> {
+pub(in crate::links) async fn serve(shared: Rc<LinksState>, stream: Async<UnixStream>) -> io::Result<()> {
     let mut turns: BTreeMap<String, Rc<Semaphore>> = BTreeMap::new();
     loop {
         let answer = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
-        let Some(visit) = frame::receive::<Visit>(&mut &stream).await? else { return Ok(()) };
+        let Some(visit) = frame::receive::<UpstreamRequest>(&mut &stream).await? else { return Ok(()) };
         turns.retain(|_, turns| Rc::strong_count(turns) > 1);
         let turns = turns.entry(visit.target.clone()).or_insert_with(|| Rc::new(Semaphore::new(TURNS))).clone();
         let connecting = connect(shared.clone(), visit, answer, turns);
@@ -38,7 +38,7 @@ pub(in crate::links) async fn serve(shared: Rc<Shared>, stream: Async<UnixStream
     }
 }
 
-async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>, turns: Rc<Semaphore>) -> io::Result<()> {
+async fn connect(shared: Rc<LinksState>, visit: UpstreamRequest, stream: Async<UnixStream>, turns: Rc<Semaphore>) -> io::Result<()> {
     let turn = turns.acquire().await;
     // The ingress sends nothing before the answer, so a read succeeds only if it has given up.
     if stream.get_ref().read(&mut [0]).is_ok() {
@@ -54,7 +54,7 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>, tu
     drop(turn);
     let (task, upstream, _place) = match connected {
         Ok(found) => found,
-        Err(error) if error.kind() == ErrorKind::QuotaExceeded => return frame::send(&mut &stream, &Visited::Full).await,
+        Err(error) if error.kind() == ErrorKind::QuotaExceeded => return frame::send(&mut &stream, &UpstreamReply::Full).await,
         Err(error) => return refuse(&stream, &error.to_string()).await,
     };
     shared.facts.borrow_mut().opened("", &visit.target);
@@ -63,7 +63,7 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>, tu
         match upstream {
             // Pass the socket on, so that `discod ingress` talks to the task directly.
             Upstream::Socket(socket) => {
-                frame::send(&mut &stream, &Visited::Direct { task }).await?;
+                frame::send(&mut &stream, &UpstreamReply::Direct { task }).await?;
                 descriptor::send(&stream, socket).await
             }
             Upstream::Sleeper(socket, _use) => relay::between_sockets(&shared.buffers, &begin_relay(stream, task).await?, &socket).await,
@@ -83,7 +83,7 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>, tu
 }
 
 async fn begin_relay(stream: Async<UnixStream>, task: Option<TaskNumber>) -> io::Result<Async<TcpStream>> {
-    frame::send(&mut &stream, &Visited::Relayed { task }).await?;
+    frame::send(&mut &stream, &UpstreamReply::Relayed { task }).await?;
     // Treating this Unix socket as a `TcpStream` is safe: the relay only reads, writes and shuts down, which works the same on all stream
     // sockets.
     Async::new(TcpStream::from(OwnedFd::from(stream.into_inner()?)))
@@ -91,17 +91,17 @@ async fn begin_relay(stream: Async<UnixStream>, task: Option<TaskNumber>) -> io:
 
 /// Allows only the public ports of public services. `discod ingress` parses visitors' input, so it could be compromised, and it must not
 /// reach any other service.
-fn is_public(shared: &Shared, visit: &Visit) -> bool {
+fn is_public(shared: &LinksState, visit: &UpstreamRequest) -> bool {
     let setting = shared.setting();
     let target = setting.table.targets.get(&visit.target).filter(|_| setting.table.ingress.contains(&visit.target));
     target.is_some_and(|target| target.public_ports.contains(&visit.port))
 }
 
-async fn fail(shared: &Shared, visit: &Visit, stream: &Async<UnixStream>, why: &str) -> io::Result<()> {
+async fn fail(shared: &LinksState, visit: &UpstreamRequest, stream: &Async<UnixStream>, why: &str) -> io::Result<()> {
     shared.facts.borrow_mut().failed("", &visit.target, why, true);
     refuse(stream, why).await
 }
 
 async fn refuse(stream: &Async<UnixStream>, why: &str) -> io::Result<()> {
-    frame::send(&mut &*stream, &Visited::Refused(why.to_owned())).await
+    frame::send(&mut &*stream, &UpstreamReply::Refused(why.to_owned())).await
 }

@@ -3,15 +3,15 @@
 //! one of the `lanes`.
 //!
 //! rustls encrypts and decrypts in buffers that all carriers share. So a carrier without traffic needs memory only for its keys. Each
-//! message is one TLS record, and its first byte is its [`Kind`].
+//! message is one TLS record, and its first byte is its [`FrameKind`].
 
 use super::{
     buffers::{Buffers, RECORD_BYTES_MAX, write_now},
     keys::Keys,
 };
-use crate::links::messages::Kind;
+use crate::links::messages::FrameKind;
 use disco_model::base::ids::NodeId;
-use disco_pki::{Expected, Identity, Subject};
+use disco_pki::{ExpectedServer, Identity, Subject};
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use proto::{LINK_GREETING, SERVER_NAME};
 use rustix::net::sockopt;
@@ -97,7 +97,7 @@ impl Carrier {
     pub(in crate::links) async fn begin(keys: &Keys, node: NodeId, socket: Async<TcpStream>) -> io::Result<Carrier> {
         let _turn = keys.outgoing.acquire().await;
         let handshake = async {
-            let mut settings: ClientConfig = (*keys.trust()?.client_tls(Expected::Node(node))).clone();
+            let mut settings: ClientConfig = (*keys.trust()?.client_tls(ExpectedServer::Node(node))).clone();
             settings.alpn_protocols = vec![PROTOCOL.to_vec()];
             let name = SERVER_NAME.try_into().map_err(io::Error::other)?;
             let tls = UnbufferedClientConnection::new(Arc::new(settings), name).map_err(io::Error::other)?;
@@ -215,7 +215,7 @@ impl Carrier {
     ///
     /// # Errors
     /// The connection is broken.
-    pub(in crate::links) async fn tell(&self, buffers: &RefCell<Buffers>, kind: Kind, bytes: &[u8]) -> io::Result<()> {
+    pub(in crate::links) async fn tell(&self, buffers: &RefCell<Buffers>, kind: FrameKind, bytes: &[u8]) -> io::Result<()> {
         let message = [&[kind as u8], bytes].concat();
         self.send(&message, &mut buffers.borrow_mut().sealed)?;
         self.flush().await
@@ -229,7 +229,7 @@ impl Carrier {
     pub(in crate::links) async fn receive(
         &self,
         buffers: &RefCell<Buffers>,
-        mut take: impl FnMut(Kind, &[u8]) -> io::Result<bool>,
+        mut take: impl FnMut(FrameKind, &[u8]) -> io::Result<bool>,
     ) -> io::Result<bool> {
         let mut has_ended = false;
         while let Some(message) = self.next_waiting() {
@@ -312,7 +312,7 @@ impl Carrier {
     ///
     /// # Errors
     /// As [`Carrier::receive`].
-    pub(in crate::links) async fn next(&self, buffers: &RefCell<Buffers>) -> io::Result<(Kind, Vec<u8>)> {
+    pub(in crate::links) async fn next(&self, buffers: &RefCell<Buffers>) -> io::Result<(FrameKind, Vec<u8>)> {
         let mut found = None;
         while found.is_none() {
             let take = |kind, bytes: &[u8]| {
@@ -325,9 +325,9 @@ impl Carrier {
     }
 }
 
-fn handle(message: &[u8], take: &mut impl FnMut(Kind, &[u8]) -> io::Result<bool>) -> io::Result<bool> {
+fn handle(message: &[u8], take: &mut impl FnMut(FrameKind, &[u8]) -> io::Result<bool>) -> io::Result<bool> {
     let (first, bytes) = message.split_first().ok_or(ErrorKind::InvalidData)?;
-    take(Kind::of(*first).ok_or(ErrorKind::InvalidData)?, bytes)
+    take(FrameKind::of(*first).ok_or(ErrorKind::InvalidData)?, bytes)
 }
 
 /// Connects to an address, or to one of the addresses of a name.

@@ -23,7 +23,7 @@ const AGAIN: Duration = Duration::from_millis(50);
 
 /// The nodes to which carriers are being opened.
 #[derive(Default)]
-pub(in crate::links) struct Dialing(RefCell<BTreeMap<NodeId, Weak<Queue>>>);
+pub(in crate::links) struct Dialer(RefCell<BTreeMap<NodeId, Weak<Queue>>>);
 
 /// What the attempts to reach one node know together. Each node has its own turns, so that a dead node does not delay the others.
 struct Queue {
@@ -34,7 +34,7 @@ struct Queue {
     failure: RefCell<Option<(ErrorKind, String)>>,
 }
 
-impl Dialing {
+impl Dialer {
     /// Runs `attempt` when it has its turn, and again if the node closes the connection.
     ///
     /// # Errors
@@ -91,7 +91,7 @@ mod tests {
     /// Opens 100 carriers at once to a node that takes `places` handshakes at a time, and fails the others with `refusal`. Returns how many
     /// were opened, and the number of attempts.
     fn hundred(places: usize, refusal: ErrorKind) -> (usize, usize) {
-        let (dialing, shaking, attempts) = (Dialing::default(), Cell::new(0), Cell::new(0));
+        let (dialing, shaking, attempts) = (Dialer::default(), Cell::new(0), Cell::new(0));
         let attempt = async || {
             attempts.update(|count| count + 1);
             let has_place = shaking.get() < places;

@@ -1,7 +1,7 @@
 //! This node's key and certificates, for the TLS connections between the `discod links` processes of two nodes.
 
-use super::dialer::Dialing;
-use disco_pki::{KeyFiles, Trust};
+use super::dialer::Dialer;
+use disco_pki::{KeyFiles, TlsTrust};
 use smol::lock::Semaphore;
 use std::{
     cell::{Cell, RefCell},
@@ -23,11 +23,11 @@ const STRANGERS_PER_ADDRESS_MAX: usize = 8;
 pub(in crate::links) struct Keys {
     pub incoming: Semaphore,
     pub outgoing: Semaphore,
-    pub dialing: Dialing,
+    pub dialing: Dialer,
     strangers: RefCell<Vec<IpAddr>>,
     files: KeyFiles,
     certificate: PathBuf,
-    trust: Arc<Trust>,
+    trust: Arc<TlsTrust>,
     /// The modification time of the certificate file that was loaded into `trust`.
     read: Cell<Option<SystemTime>>,
 }
@@ -38,23 +38,23 @@ impl Keys {
         Keys {
             incoming: Semaphore::new(HANDSHAKES_MAX),
             outgoing: Semaphore::new(OWN_HANDSHAKES_MAX),
-            dialing: Dialing::default(),
+            dialing: Dialer::default(),
             strangers: RefCell::default(),
             files: KeyFiles::new(folder),
             certificate: folder.join("node.crt"),
-            trust: Trust::new(),
+            trust: TlsTrust::new(),
             read: Cell::new(None),
         }
     }
 
     /// Counts a connection that has not presented a certificate yet, until the returned guard is dropped. Returns `None` if there are too
     /// many such connections.
-    pub(in crate::links) fn admit(&self, from: IpAddr) -> Option<Stranger<'_>> {
+    pub(in crate::links) fn admit(&self, from: IpAddr) -> Option<UnverifiedConnection<'_>> {
         let mut strangers = self.strangers.borrow_mut();
         let same = strangers.iter().filter(|address| **address == from).count();
         (strangers.len() < STRANGERS_MAX && same < STRANGERS_PER_ADDRESS_MAX).then(|| {
             strangers.push(from);
-            Stranger { keys: self, from }
+            UnverifiedConnection { keys: self, from }
         })
     }
 
@@ -62,7 +62,7 @@ impl Keys {
     ///
     /// # Errors
     /// The files cannot be read.
-    pub(super) fn trust(&self) -> io::Result<&Arc<Trust>> {
+    pub(super) fn trust(&self) -> io::Result<&Arc<TlsTrust>> {
         let written = fs::metadata(&self.certificate)?.modified()?;
         if self.read.get() != Some(written) {
             let (certificates, known) = self.files.all_certificates().map_err(io::Error::other)?;
@@ -75,12 +75,12 @@ impl Keys {
 }
 
 /// A connection that has not shown a certificate yet.
-pub(in crate::links) struct Stranger<'a> {
+pub(in crate::links) struct UnverifiedConnection<'a> {
     keys: &'a Keys,
     from: IpAddr,
 }
 
-impl Drop for Stranger<'_> {
+impl Drop for UnverifiedConnection<'_> {
     fn drop(&mut self) {
         let mut strangers = self.keys.strangers.borrow_mut();
         if let Some(at) = strangers.iter().position(|address| *address == self.from) {

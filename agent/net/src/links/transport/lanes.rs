@@ -107,7 +107,7 @@ impl Lane {
 
 /// Why no lane to a peer is open.
 #[derive(Clone)]
-pub(in crate::links) struct Failure {
+pub(in crate::links) struct LaneError {
     pub kind: ErrorKind,
     pub why: String,
     pub since: Instant,
@@ -125,7 +125,7 @@ pub(in crate::links) struct Lanes {
     pub refused: Option<Instant>,
     /// The packets that wait for the first lane.
     pub waiting: Vec<u8>,
-    pub failure: Option<Failure>,
+    pub failure: Option<LaneError>,
 }
 
 impl Lanes {
@@ -166,7 +166,7 @@ impl Lanes {
         if !self.is_open() {
             let last = Instant::now();
             let since = self.failure.as_ref().map_or(last, |failure| failure.since);
-            (self.failure, self.waiting) = (Some(Failure { kind: error.kind(), why: error.to_string(), since, last }), Vec::new());
+            (self.failure, self.waiting) = (Some(LaneError { kind: error.kind(), why: error.to_string(), since, last }), Vec::new());
         }
     }
 

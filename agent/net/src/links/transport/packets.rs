@@ -5,7 +5,7 @@
 
 use disco_model::{
     base::ids::NodeId,
-    network::table::{Address, NetworkTable},
+    network::table::{Ipv4Address, NetworkTable},
 };
 use std::io::{self, ErrorKind};
 
@@ -23,16 +23,16 @@ const UDP: u8 = 17;
 
 /// What decides a packet's way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::links) struct Head {
-    pub source: Address,
-    pub target: Address,
+pub(in crate::links) struct PacketHeader {
+    pub source: Ipv4Address,
+    pub target: Ipv4Address,
     /// The same in both directions of a connection, and for all fragments of a packet.
     pub flow: u8,
 }
 
-impl Head {
+impl PacketHeader {
     /// `None`: the kernel must not get this packet. It writes the checksum where the header says, which could change a checked address.
-    pub(in crate::links) fn parse(packet: &[u8]) -> Option<Head> {
+    pub(in crate::links) fn parse(packet: &[u8]) -> Option<PacketHeader> {
         let (virtio, ip) = packet.split_first_chunk::<VIRTIO_BYTES>()?;
         let fixed = ip.first_chunk::<20>()?;
         let field = |at: usize| usize::from(u16::from_le_bytes([virtio[at], virtio[at + 1]]));
@@ -59,29 +59,33 @@ impl Head {
             _ => 0,
         };
         let flow = ((word(12) ^ word(16) ^ u32::from(ports)).wrapping_mul(0x9e37_79b1) >> 24) as u8;
-        (is_ipv4 && has_sound_checksum && has_sound_segments).then_some(Head { source: Address(word(12)), target: Address(word(16)), flow })
+        (is_ipv4 && has_sound_checksum && has_sound_segments).then_some(PacketHeader {
+            source: Ipv4Address(word(12)),
+            target: Ipv4Address(word(16)),
+            flow,
+        })
     }
 }
 
 /// The node of each seat and of each node's address, sorted by address.
 #[derive(Default)]
-pub(in crate::links) struct Owners(Box<[(Address, NodeId)]>);
+pub(in crate::links) struct AddressOwners(Box<[(Ipv4Address, NodeId)]>);
 
-impl Owners {
-    pub(in crate::links) fn new(here: NodeId, table: &NetworkTable) -> Owners {
+impl AddressOwners {
+    pub(in crate::links) fn new(here: NodeId, table: &NetworkTable) -> AddressOwners {
         let seats = table.members.values().flat_map(|member| &member.seats).map(|seat| (seat.address, seat.node));
         let mut all: Box<[_]> =
             seats.chain(table.peers.iter().map(|(node, peer)| (peer.address, *node))).chain([(table.own, here)]).collect();
         all.sort_unstable();
-        Owners(all)
+        AddressOwners(all)
     }
 
-    pub(in crate::links) fn of(&self, address: Address) -> Option<NodeId> {
+    pub(in crate::links) fn of(&self, address: Ipv4Address) -> Option<NodeId> {
         self.0.binary_search_by_key(&address, |(address, _)| *address).ok().map(|at| self.0[at].1)
     }
 
     /// A node speaks only for its own addresses, and cannot send through this node to a third one.
-    pub(in crate::links) fn admits(&self, head: Head, sender: NodeId, here: NodeId) -> bool {
+    pub(in crate::links) fn admits(&self, head: PacketHeader, sender: NodeId, here: NodeId) -> bool {
         self.of(head.source) == Some(sender) && self.of(head.target) == Some(here)
     }
 }
@@ -119,21 +123,21 @@ pub(in crate::links) fn split(begun: &mut Vec<u8>, mut bytes: &[u8], mut take: i
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::network::table::{Member, Peer, Seat};
+    use disco_model::network::table::{NetworkPeer, NetworkService, TaskAddress};
 
     /// A TCP packet from 0.0.0.34:1000 to 0.0.0.18:80 that the kernel must segment, with some bytes changed.
-    fn head(changes: &[(usize, u8)]) -> Option<Head> {
+    fn head(changes: &[(usize, u8)]) -> Option<PacketHeader> {
         let mut packet = vec![NEEDS_CHECKSUM, GSO_TCPV4, 40, 0, 100, 0, 20, 0, 16, 0];
         packet.extend([0x45, 0, 0, 250, 0, 0, 0x40, 0, 64, TCP, 0, 0, 0, 0, 0, 34, 0, 0, 0, 18, 3, 232, 0, 80]);
         packet.resize(VIRTIO_BYTES + 250, 0);
         changes.iter().for_each(|(at, byte)| packet[*at] = *byte);
-        assert!((0..packet.len() - 1).all(|length| Head::parse(&packet[..length]).is_none()), "a packet that is cut short");
-        Head::parse(&packet)
+        assert!((0..packet.len() - 1).all(|length| PacketHeader::parse(&packet[..length]).is_none()), "a packet that is cut short");
+        PacketHeader::parse(&packet)
     }
 
     #[test]
     fn a_packet_with_a_bad_header_is_dropped() {
-        assert_eq!(head(&[]).map(|head| (head.source, head.target)), Some((Address(34), Address(18))));
+        assert_eq!(head(&[]).map(|head| (head.source, head.target)), Some((Ipv4Address(34), Ipv4Address(18))));
         assert!(head(&[(1, GSO_NONE), (19, UDP), (8, 6)]).is_some());
         for (what, change) in [
             ("unknown flags", (0, 4)),
@@ -164,11 +168,16 @@ mod tests {
 
     #[test]
     fn a_node_sends_only_from_its_own_addresses_and_only_to_ours() {
-        let seats = [(1, 18), (2, 34), (3, 35)].map(|(node, at)| Seat { node: NodeId(node), address: Address(at), ..Seat::default() });
-        let peers = [2, 3].map(|node| (NodeId(node.into()), Peer { address: Address(node), ..Peer::default() })).into();
-        let members = [("web".into(), Member { seats: seats.into(), ..Member::default() })].into();
-        let owners = Owners::new(NodeId(1), &NetworkTable { own: Address(1), peers, members });
-        let admits = |(from, to)| owners.admits(Head { source: Address(from), target: Address(to), flow: 0 }, NodeId(2), NodeId(1));
+        let seats = [(1, 18), (2, 34), (3, 35)].map(|(node, at)| TaskAddress {
+            node: NodeId(node),
+            address: Ipv4Address(at),
+            ..TaskAddress::default()
+        });
+        let peers = [2, 3].map(|node| (NodeId(node.into()), NetworkPeer { address: Ipv4Address(node), ..NetworkPeer::default() })).into();
+        let members = [("web".into(), NetworkService { seats: seats.into(), ..NetworkService::default() })].into();
+        let owners = AddressOwners::new(NodeId(1), &NetworkTable { own: Ipv4Address(1), peers, members });
+        let admits =
+            |(from, to)| owners.admits(PacketHeader { source: Ipv4Address(from), target: Ipv4Address(to), flow: 0 }, NodeId(2), NodeId(1));
         assert_eq!([(34, 18), (2, 18), (34, 1)].map(admits), [true; 3]);
         assert_eq!([(35, 18), (3, 18), (18, 18), (1, 18), (99, 18), (34, 35), (34, 17), (34, 0x0808_0808)].map(admits), [false; 8]);
     }

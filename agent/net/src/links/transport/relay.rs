@@ -7,7 +7,7 @@ use super::{
     buffers::{Buffers, PIECE, write_now},
     carrier::{Carrier, bear_with_pauses},
 };
-use crate::links::messages::Kind;
+use crate::links::messages::FrameKind;
 use futures_lite::{
     AsyncWriteExt,
     future::{or, try_zip, yield_now},
@@ -82,7 +82,7 @@ async fn into_carrier(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, carri
         let step = |mut socket: &TcpStream| {
             let Buffers { plain, sealed, .. } = &mut *buffers.borrow_mut();
             let count = socket.read(&mut plain[1..])?;
-            plain[0] = if count == 0 { Kind::End } else { Kind::Data } as u8;
+            plain[0] = if count == 0 { FrameKind::End } else { FrameKind::Data } as u8;
             carrier.send(&plain[..=count], sealed)?;
             Ok(count)
         };
@@ -102,7 +102,7 @@ async fn out_of_carrier(buffers: &RefCell<Buffers>, carrier: &Carrier, to: &Asyn
         let mut count = 0;
         let has_ended = carrier
             .receive(buffers, |kind, bytes| match kind {
-                Kind::Data => {
+                FrameKind::Data => {
                     count += bytes.len();
                     if rest.is_empty() {
                         rest = write_now(to.get_ref(), bytes)?;
@@ -111,7 +111,7 @@ async fn out_of_carrier(buffers: &RefCell<Buffers>, carrier: &Carrier, to: &Asyn
                     }
                     Ok(false)
                 }
-                Kind::End => Ok(true),
+                FrameKind::End => Ok(true),
                 _ => Err(ErrorKind::InvalidData.into()),
             })
             .await?;

@@ -4,7 +4,7 @@
 //! the byte, the child reads end-of-file and exits without starting the program.
 
 use super::{check, memory::set_huge_pages, pid_of};
-use disco_model::services::task::Exit;
+use disco_model::services::task::ProcessExit;
 use rustix::{
     io::retry_on_intr,
     process::{WaitOptions, waitpid},
@@ -33,12 +33,12 @@ pub struct Program {
     /// Standard input is a terminal and becomes the program's controlling terminal, so keys like Ctrl-C send signals to the program.
     pub terminal: bool,
     /// `None`: an ordinary program that runs outside any container.
-    pub apart: Option<Apart>,
+    pub apart: Option<IsolationOptions>,
 }
 
 /// Additional settings for starting a process that builds or enters a container.
 #[derive(Debug)]
-pub struct Apart {
+pub struct IsolationOptions {
     /// A descriptor of the executable. It is used instead of `Program::path`, so the executable needs no path in the file system.
     pub file: Arc<OwnedFd>,
     /// The program keeps this descriptor under the same number.
@@ -57,7 +57,7 @@ pub struct Identity {
 
 /// The step at which the child failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum ExecStep {
     Session = 1,
     Descriptors,
     Limits,
@@ -70,7 +70,7 @@ pub enum Step {
 #[derive(Debug, thiserror::Error)]
 #[error("{step:?}")]
 pub struct ExecFailure {
-    pub step: Step,
+    pub step: ExecStep,
     pub source: io::Error,
 }
 
@@ -84,21 +84,21 @@ pub struct HeldChild {
 
 /// How a child ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Status {
+pub enum ChildStatus {
     Code(i32),
     Signal(i32),
 }
 
-impl Status {
+impl ChildStatus {
     /// `status`: as wait(2) returns it.
-    pub(super) fn of(status: libc::c_int) -> Status {
-        if libc::WIFEXITED(status) { Status::Code(libc::WEXITSTATUS(status)) } else { Status::Signal(libc::WTERMSIG(status)) }
+    pub(super) fn of(status: libc::c_int) -> ChildStatus {
+        if libc::WIFEXITED(status) { ChildStatus::Code(libc::WEXITSTATUS(status)) } else { ChildStatus::Signal(libc::WTERMSIG(status)) }
     }
 }
 
 impl HeldChild {
     /// Forks a child in its own session and process group. `stdio` becomes its stdin, stdout and stderr. The child keeps no other
-    /// descriptor of this process, except [`Apart::control`]. `group` is the folder of the control group in which the child starts.
+    /// descriptor of this process, except [`IsolationOptions::control`]. `group` is the folder of the control group in which the child starts.
     ///
     /// # Errors
     /// As pipe(2) and clone3(2). Kernels before Linux 5.7 and some sandboxes refuse the call if `group` is set.
@@ -143,11 +143,11 @@ impl HeldChild {
             // A successful exec closes the pipe, so end-of-file without a report means that the program has started.
             Err(_) => told.map_err(|source| {
                 wait_for(self.pid);
-                failed(Step::Session, source)
+                failed(ExecStep::Session, source)
             }),
             Ok(()) => {
-                let steps = [Step::Session, Step::Descriptors, Step::Limits, Step::Identity, Step::Cwd, Step::Exec];
-                let step = steps.into_iter().find(|step| *step as u8 == report[0]).unwrap_or(Step::Exec);
+                let steps = [ExecStep::Session, ExecStep::Descriptors, ExecStep::Limits, ExecStep::Identity, ExecStep::Cwd, ExecStep::Exec];
+                let step = steps.into_iter().find(|step| *step as u8 == report[0]).unwrap_or(ExecStep::Exec);
                 let errno = i32::from_ne_bytes([report[1], report[2], report[3], report[4]]);
                 wait_for(self.pid);
                 Err(failed(step, io::Error::from_raw_os_error(errno)))
@@ -185,15 +185,15 @@ fn fork_into(namespaces: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
 }
 
 /// Waits until a child has ended, and reaps it. `None`: it is not a child of this process, or was reaped before.
-pub fn wait_for(pid: u32) -> Option<Status> {
+pub fn wait_for(pid: u32) -> Option<ChildStatus> {
     let pid = pid_of(pid).ok()?;
     let (_, status) = retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty())).ok()??;
-    Some(Status::of(status.as_raw()))
+    Some(ChildStatus::of(status.as_raw()))
 }
 
 /// Reaps a child without waiting, and returns how it ended. This works only once for each child. `None`: the child still runs, or it is not
 /// a child of this process.
-pub fn collect(pid: u32) -> Option<Status> {
+pub fn collect(pid: u32) -> Option<ChildStatus> {
     let pid = pid_of(pid).ok()?.as_raw_nonzero().get();
     let mut status = 0;
     // SAFETY: the kernel writes one int into `status`.
@@ -201,7 +201,7 @@ pub fn collect(pid: u32) -> Option<Status> {
     if collected != pid {
         return None;
     }
-    Some(Status::of(status))
+    Some(ChildStatus::of(status))
 }
 
 pub(super) fn pointers(strings: &[CString]) -> Vec<*const libc::c_char> {
@@ -219,7 +219,7 @@ struct Raw<'a> {
     stdio: [libc::c_int; 3],
     wait: libc::c_int,
     tell: libc::c_int,
-    /// The descriptors of [`Apart`]: `file` and `control`.
+    /// The descriptors of [`IsolationOptions`]: `file` and `control`.
     apart: Option<(libc::c_int, libc::c_int)>,
 }
 
@@ -239,7 +239,7 @@ impl Raw<'_> {
                         libc::syscall(libc::SYS_execveat, file, c"".as_ptr(), arguments, environment, libc::AT_EMPTY_PATH)
                     },
                 };
-                errno(Step::Exec)
+                errno(ExecStep::Exec)
             }
         };
         let number = failed.1.to_ne_bytes();
@@ -250,23 +250,23 @@ impl Raw<'_> {
     }
 
     /// Prepares the process for the program. `false`: the parent has died, or has dropped its [`HeldChild`].
-    fn prepare(&self) -> Result<bool, Step> {
-        let done_call = |step: Step, answer: libc::c_long| if answer == -1 { Err(step) } else { Ok(()) };
-        let done = |step: Step, answer: libc::c_int| done_call(step, answer.into());
+    fn prepare(&self) -> Result<bool, ExecStep> {
+        let done_call = |step: ExecStep, answer: libc::c_long| if answer == -1 { Err(step) } else { Ok(()) };
+        let done = |step: ExecStep, answer: libc::c_int| done_call(step, answer.into());
         // SAFETY (all blocks below): async-signal-safe calls on numbers and on memory prepared before the fork.
-        done(Step::Session, unsafe { libc::setsid() })?;
+        done(ExecStep::Session, unsafe { libc::setsid() })?;
         for (from, to) in self.stdio.into_iter().zip(0..) {
             // SAFETY: as above; std keeps 0 to 2 occupied, so no descriptor of ours has those numbers.
-            done(Step::Descriptors, unsafe { libc::dup2(from, to) })?;
+            done(ExecStep::Descriptors, unsafe { libc::dup2(from, to) })?;
         }
         if self.program.terminal {
             // SAFETY: as above. This process leads a session that has no controlling terminal yet, so it may acquire one.
-            done(Step::Session, unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) })?;
+            done(ExecStep::Session, unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) })?;
         }
         self.close_others()?;
         if let Some((_, control)) = self.apart {
             // SAFETY: as above. Clearing close-on-exec lets the program inherit the descriptor.
-            done(Step::Descriptors, unsafe { libc::fcntl(control, libc::F_SETFD, 0) })?;
+            done(ExecStep::Descriptors, unsafe { libc::fcntl(control, libc::F_SETFD, 0) })?;
         }
         if !self.told_to_go() {
             return Ok(false);
@@ -277,26 +277,26 @@ impl Raw<'_> {
         unsafe { libc::umask(0o022) };
         if self.program.nice != 0 {
             // SAFETY: as above.
-            done(Step::Limits, unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, self.program.nice) })?;
+            done(ExecStep::Limits, unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, self.program.nice) })?;
         }
         if let Some(who) = &self.program.identity {
             // Use raw system calls, because libc's wrappers change all threads and take a lock to do so. Another thread may have held this
             // lock at the fork, and the child would wait for it for ever. The child has only one thread, so the system calls are enough.
             // SAFETY: as above; `groups` holds as many numbers as its length says.
-            done_call(Step::Identity, unsafe { libc::syscall(libc::SYS_setgroups, who.groups.len(), who.groups.as_ptr()) })?;
+            done_call(ExecStep::Identity, unsafe { libc::syscall(libc::SYS_setgroups, who.groups.len(), who.groups.as_ptr()) })?;
             // SAFETY: as above.
-            done_call(Step::Identity, unsafe { libc::syscall(libc::SYS_setgid, who.gid) })?;
+            done_call(ExecStep::Identity, unsafe { libc::syscall(libc::SYS_setgid, who.gid) })?;
             // SAFETY: as above. This must be last: afterwards the process may no longer change its groups.
-            done_call(Step::Identity, unsafe { libc::syscall(libc::SYS_setuid, who.uid) })?;
+            done_call(ExecStep::Identity, unsafe { libc::syscall(libc::SYS_setuid, who.uid) })?;
         }
         // SAFETY: as above. This runs as the task's user, so that user's permissions apply to the folder.
-        done(Step::Cwd, unsafe { libc::chdir(self.program.cwd.as_ptr()) })?;
+        done(ExecStep::Cwd, unsafe { libc::chdir(self.program.cwd.as_ptr()) })?;
         Ok(true)
     }
 
     /// Closes all inherited descriptors that this child does not need. This must happen before the child waits for its parent. Otherwise
     /// this child could keep the write end of another waiting child's pipe open, and that other child would never read end-of-file.
-    fn close_others(&self) -> Result<(), Step> {
+    fn close_others(&self) -> Result<(), ExecStep> {
         let (file, control) = self.apart.unwrap_or((self.wait, self.tell));
         let mut kept = [self.wait, self.tell, file, control].map(libc::c_int::unsigned_abs);
         kept.sort_unstable();
@@ -304,7 +304,7 @@ impl Raw<'_> {
         for number in kept.into_iter().chain([u32::MAX]) {
             // SAFETY: the call takes no pointers, and nothing in this process uses those descriptors any more.
             if first < number && unsafe { libc::syscall(libc::SYS_close_range, first, number - 1, 0) } == -1 {
-                return Err(Step::Descriptors);
+                return Err(ExecStep::Descriptors);
             }
             first = number.saturating_add(1);
         }
@@ -347,11 +347,11 @@ fn exit() -> ! {
     unsafe { libc::_exit(127) }
 }
 
-impl From<Status> for Exit {
-    fn from(status: Status) -> Exit {
+impl From<ChildStatus> for ProcessExit {
+    fn from(status: ChildStatus) -> ProcessExit {
         match status {
-            Status::Code(code) => Exit::Code(code),
-            Status::Signal(signal) => Exit::Signal(signal),
+            ChildStatus::Code(code) => ProcessExit::Code(code),
+            ChildStatus::Signal(signal) => ProcessExit::Signal(signal),
         }
     }
 }

@@ -20,7 +20,7 @@ pub use containers::{
 };
 pub use files::{data_from, punch};
 pub use filter::filter_calls;
-pub use fork_exec::{Apart, ExecFailure, HeldChild, Identity, Program, Status, Step, collect, wait_for};
+pub use fork_exec::{ChildStatus, ExecFailure, ExecStep, HeldChild, Identity, IsolationOptions, Program, collect, wait_for};
 pub use init::become_init;
 pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
 pub use memory::{CODE_KEPT, give_back_memory, release_code_pages, release_stack, split_code_finely, trim_allocator, tune_memory};
@@ -111,7 +111,7 @@ impl ProcessHandle {
 
     /// Returns how the process ended. This works even if it was not our child. `None`: it still runs, its parent has not reaped it yet, or
     /// the kernel cannot tell (before Linux 6.15).
-    pub fn status(&self) -> Option<Status> {
+    pub fn status(&self) -> Option<ChildStatus> {
         /// `struct pidfd_info` (include/uapi/linux/pidfd.h) as of Linux 6.15.
         #[repr(C)]
         #[derive(Default)]
@@ -128,7 +128,7 @@ impl ProcessHandle {
         let mut info = Info { mask: PIDFD_INFO_EXIT, ..Info::default() };
         // SAFETY: the kernel reads and writes at most `size_of::<Info>()` bytes of the structure, all of which may have any value.
         let answer = unsafe { libc::ioctl(self.0.as_raw_fd(), PIDFD_GET_INFO as _, &raw mut info) };
-        (answer == 0 && info.mask & PIDFD_INFO_EXIT != 0).then(|| Status::of(info.exit_code))
+        (answer == 0 && info.mask & PIDFD_INFO_EXIT != 0).then(|| ChildStatus::of(info.exit_code))
     }
 }
 

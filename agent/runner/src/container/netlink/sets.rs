@@ -19,7 +19,7 @@ const ELEMENTS_AT_ONCE: usize = 512;
 
 /// A part of a key. An address is its number; see [`port`] and [`protocol`] for the others.
 #[derive(Clone, Copy)]
-pub(in crate::container) enum Field {
+pub(in crate::container) enum KeyField {
     /// The address under this mask.
     Source(u32),
     Destination(u32),
@@ -43,12 +43,12 @@ pub(in crate::container) fn protocol(udp: bool) -> u32 {
 pub(in crate::container) struct Set<'a, const N: usize> {
     pub table: &'a str,
     pub name: &'a str,
-    pub key: [Field; N],
+    pub key: [KeyField; N],
 }
 
 /// What a rule does with the element for its packet.
 #[derive(Clone, Copy)]
-pub(in crate::container) enum Note {
+pub(in crate::container) enum SetUpdate {
     /// Counts the packet. The element expires as from its first packet.
     First = 0,
     /// Counts the packet. The element expires as from this packet.
@@ -110,10 +110,10 @@ impl<const N: usize> Set<'_, N> {
 
     fn declare(self, flags: u32, more: impl FnOnce(Attributes) -> Attributes) -> Message {
         // Only `nft list` reads the type.
-        let of_field = |field: &Field| match field {
-            Field::Source(_) | Field::Destination(_) => 7,
-            Field::Protocol => 12,
-            Field::SourcePort | Field::Port => 13,
+        let of_field = |field: &KeyField| match field {
+            KeyField::Source(_) | KeyField::Destination(_) => 7,
+            KeyField::Protocol => 12,
+            KeyField::SourcePort | KeyField::Port => 13,
         };
         let kind = self.key.iter().fold(0, |kind, field| kind << 6 | of_field(field));
         message(NEW_SET, CREATE, IPV4, |set| more(self.named(set).number(3, flags).number(4, kind).number(5, 4 * N as u32).number(10, 1)))
@@ -143,20 +143,20 @@ impl Rule {
         self.load(&map.key).add("lookup", Attributes::default().text(1, map.name).number(2, KEY).number(3, 0))
     }
 
-    pub(in crate::container) fn note<const N: usize>(self, set: Set<N>, note: Note) -> Rule {
+    pub(in crate::container) fn note<const N: usize>(self, set: Set<N>, note: SetUpdate) -> Rule {
         let counter = Attributes::default().text(1, "counter");
         self.load(&set.key).add("dynset", Attributes::default().text(1, set.name).number(3, note as u32).number(4, KEY).nest(7, counter))
     }
 
-    fn load(self, key: &[Field]) -> Rule {
+    fn load(self, key: &[KeyField]) -> Rule {
         key.iter().zip(KEY..).fold(self, |rule, (field, register)| {
             let to = Attributes::default().number(1, register);
             let (base, offset, length, mask) = match *field {
-                Field::Source(mask) => (1, 12, 4, mask),
-                Field::Destination(mask) => (1, 16, 4, mask),
-                Field::Protocol => return rule.add("meta", to.number(2, 16)),
-                Field::SourcePort => (2, 0, 2, WHOLE),
-                Field::Port => (2, 2, 2, WHOLE),
+                KeyField::Source(mask) => (1, 12, 4, mask),
+                KeyField::Destination(mask) => (1, 16, 4, mask),
+                KeyField::Protocol => return rule.add("meta", to.number(2, 16)),
+                KeyField::SourcePort => (2, 0, 2, WHOLE),
+                KeyField::Port => (2, 2, 2, WHOLE),
             };
             let rule = rule.add("payload", to.number(2, base).number(3, offset).number(4, length));
             if mask == WHOLE { rule } else { rule.masked_in(register, mask.to_be_bytes()) }

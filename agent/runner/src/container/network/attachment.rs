@@ -2,23 +2,23 @@
 
 use super::{
     cleanup, firewall,
-    switch::{Plug, SharedSwitch, Switch},
+    switch::{SharedSwitch, Switch, SwitchPort},
     tables,
-    tables::{Callers, Door},
-    veth::{GATEWAY, Link, name_of},
+    tables::{AllowedSources, PortMapping},
+    veth::{GATEWAY, HostInterface, name_of},
 };
 use crate::{
     container::{
         netlink::namespace::network_of,
-        plan::{Network, Plan},
+        plan::{ContainerPlan, Network},
     },
     error::{RunnerError, cannot},
-    record::{Switched, TaskFile, Tasks, all_in},
-    setup::{context::Stage, ports::Reserved},
+    record::{SwitchAttachment, TaskFile, TaskRecords, all_in},
+    setup::{context::TaskResources, ports::ReservedPorts},
 };
 use disco_model::{
     base::ids::NodeId,
-    network::{network_options::NetworkOptions, table::Attachment},
+    network::{network_options::NetworkOptions, table::NetworkAttachment},
     services::{
         service::{PortSpec, ServiceSpec},
         task::{TaskNumber, TaskOrder},
@@ -36,11 +36,11 @@ use std::{
 /// Connects a new container with the switch.
 pub(in crate::container) fn plug_in(
     switch: &SharedSwitch,
-    stage: &Stage,
+    stage: &TaskResources,
     order: &TaskOrder,
-    plug: Plug,
+    plug: SwitchPort,
     host: IpAddr,
-) -> Result<Switched, RunnerError> {
+) -> Result<SwitchAttachment, RunnerError> {
     let (mut switch, address) = (switch.lock(), plug.address);
     let hint = switch
         .plug_in(order.number, also_for_containers(plug, &order.spec, host), &options_of(order), host)
@@ -52,7 +52,11 @@ pub(in crate::container) fn plug_in(
             stage.note(&format!("port {port} is not open at {at} on this node, which cannot lead that address to a container: use IPv4"));
         }
     }
-    Ok(Switched { address, attachment: if switch.has_tun() { Attachment::Routed } else { Attachment::Proxied }, host: host.to_string() })
+    Ok(SwitchAttachment {
+        address,
+        attachment: if switch.has_tun() { NetworkAttachment::Routed } else { NetworkAttachment::Proxied },
+        host: host.to_string(),
+    })
 }
 
 /// Tells the switch of a running container that an earlier runner has started.
@@ -61,14 +65,18 @@ pub(crate) fn adopt(switch: &mut Switch, task: &TaskFile) -> io::Result<()> {
     let host = switched.host.parse().map_err(io::Error::other)?;
     switch.adopt(
         task.number(),
-        also_for_containers(Plug { pid: task.pid, address, doors: doors(task) }, &task.order.spec, host),
+        also_for_containers(SwitchPort { pid: task.pid, address, doors: doors(task) }, &task.order.spec, host),
         &options_of(&task.order),
         host,
     )
 }
 
 /// Plans for the network of the task `owner`. Returns that network, and its place in the switch.
-pub(in crate::container) fn join(plan: &mut Plan, tasks: &Tasks, owner: TaskNumber) -> Result<(File, Option<Switched>), RunnerError> {
+pub(in crate::container) fn join(
+    plan: &mut ContainerPlan,
+    tasks: &TaskRecords,
+    owner: TaskNumber,
+) -> Result<(File, Option<SwitchAttachment>), RunnerError> {
     const MISSING: &str = "the task whose network it shares does not run";
     if plan.root.is_rootless {
         return Err("sharing the network of another service needs root on this node".into());
@@ -86,7 +94,7 @@ pub(in crate::container) fn join(plan: &mut Plan, tasks: &Tasks, owner: TaskNumb
 }
 
 /// Makes the machine forward the packets of a container without an address.
-pub(in crate::container) fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), RunnerError> {
+pub(in crate::container) fn connect(stage: &TaskResources, task: &TaskFile, link: Option<HostInterface>) -> Result<(), RunnerError> {
     let Some(link) = link else { return Ok(()) };
     let name = cleanup::table_of(task);
     tables::make(&name, link, &doors(task), None, &[]).map_err(cannot("connect its network (nftables)"))?;
@@ -94,7 +102,7 @@ pub(in crate::container) fn connect(stage: &Stage, task: &TaskFile, link: Option
     Ok(())
 }
 
-fn note_firewall(stage: &Stage, trouble: Option<String>) {
+fn note_firewall(stage: &TaskResources, trouble: Option<String>) {
     if let Some(trouble) = trouble {
         stage.note(&format!("the containers of this node have trouble with the network: {trouble}"));
     }
@@ -104,7 +112,7 @@ fn note_firewall(stage: &Stage, trouble: Option<String>) {
 pub(crate) fn reconnect(folder: &Path, renews: bool) -> io::Result<()> {
     for mut task in all_in(folder)? {
         let lives = || task.process().alive().unwrap_or(false);
-        let link = task.network.as_ref().and_then(|it| Some(Link::to(it.own.as_ref()?.parse().ok()?, it.address.parse().ok()?)));
+        let link = task.network.as_ref().and_then(|it| Some(HostInterface::to(it.own.as_ref()?.parse().ok()?, it.address.parse().ok()?)));
         let Some(link) = link.filter(|_| lives()) else { continue };
         let name = cleanup::table_of(&task);
         if renews || !tables::exist(&name, link) {
@@ -145,7 +153,7 @@ pub(in crate::container) fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr 
 }
 
 /// The ports to forward to the container. The list is empty if a relay holds the ports, or if the container uses the node's network.
-fn doors(task: &TaskFile) -> Vec<Door> {
+fn doors(task: &TaskFile) -> Vec<PortMapping> {
     let host = task.network.as_ref().map(|network| &network.address).or(task.switched.as_ref().map(|switched| &switched.host));
     let host = host.and_then(|host| host.parse().ok());
     host.map_or_else(Vec::new, |host| doors_of(&task.order.spec, &task.ports, host))
@@ -153,29 +161,29 @@ fn doors(task: &TaskFile) -> Vec<Door> {
 
 /// A node on a person's own machine opens ports only at loopback addresses, which no container reaches. So the switch also opens the
 /// public ones at the address that containers have for the machine, unless a person has confined them with `at`.
-fn also_for_containers(mut plug: Plug, spec: &ServiceSpec, host: IpAddr) -> Plug {
+fn also_for_containers(mut plug: SwitchPort, spec: &ServiceSpec, host: IpAddr) -> SwitchPort {
     let hairpin = spec.container.as_ref().and_then(|container| container.surroundings.as_ref()?.hairpin).is_some();
-    let is_free = |door: &Door| hairpin || spec.ports.iter().any(|port| port.public == Some(door.port) && port.at.is_none());
-    let is_public = |door: &&Door| door.address.is_loopback() && door.callers == Callers::Everybody && is_free(door);
+    let is_free = |door: &PortMapping| hairpin || spec.ports.iter().any(|port| port.public == Some(door.port) && port.at.is_none());
+    let is_public = |door: &&PortMapping| door.address.is_loopback() && door.callers == AllowedSources::Everybody && is_free(door);
     let public = plug.doors.iter().filter(|_| host.is_loopback()).filter(is_public);
-    let more: Vec<Door> = public.map(|door| Door { address: GATEWAY.into(), ..*door }).collect();
+    let more: Vec<PortMapping> = public.map(|door| PortMapping { address: GATEWAY.into(), ..*door }).collect();
     plug.doors.extend(more);
     plug
 }
 
 /// `ports`: the node's port for each declared one.
-pub(in crate::container) fn doors_of(spec: &ServiceSpec, ports: &BTreeMap<u16, u16>, host: IpAddr) -> Vec<Door> {
+pub(in crate::container) fn doors_of(spec: &ServiceSpec, ports: &BTreeMap<u16, u16>, host: IpAddr) -> Vec<PortMapping> {
     let closed = spec.closed_ports();
     let door = |port: &PortSpec| {
         let (outside, callers) = match port.public {
-            Some(public) => (public, Callers::Everybody),
-            None => (*ports.get(&port.port)?, if closed.contains(&port.port) { Callers::Nobody } else { Callers::Private }),
+            Some(public) => (public, AllowedSources::Everybody),
+            None => (*ports.get(&port.port)?, if closed.contains(&port.port) { AllowedSources::Nobody } else { AllowedSources::Private }),
         };
-        Some(Door { address: address_of(port, host), port: outside, udp: port.udp, inside: port.port, callers })
+        Some(PortMapping { address: address_of(port, host), port: outside, udp: port.udp, inside: port.port, callers })
     };
-    let with_ipv4 = |(port, door): (&PortSpec, Door)| {
+    let with_ipv4 = |(port, door): (&PortSpec, PortMapping)| {
         let has_both = port.at.is_none() && door.address == Ipv6Addr::UNSPECIFIED;
-        [door].into_iter().chain(has_both.then_some(Door { address: Ipv4Addr::UNSPECIFIED.into(), ..door }))
+        [door].into_iter().chain(has_both.then_some(PortMapping { address: Ipv4Addr::UNSPECIFIED.into(), ..door }))
     };
     let doors = spec.ports.iter().filter_map(|port| Some((port, door(port)?))).flat_map(with_ipv4);
     // A port at the address of another machine must not catch the packets for that machine.
@@ -183,8 +191,8 @@ pub(in crate::container) fn doors_of(spec: &ServiceSpec, ports: &BTreeMap<u16, u
 }
 
 /// Reserves the node's ports that lead to a container, so that no other program gets them.
-pub(crate) fn reserve(task: &TaskFile) -> Reserved {
-    Reserved::new(doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)))
+pub(crate) fn reserve(task: &TaskFile) -> ReservedPorts {
+    ReservedPorts::new(doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)))
 }
 
 #[cfg(test)]

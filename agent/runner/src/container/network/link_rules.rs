@@ -15,7 +15,7 @@ use crate::container::netlink::{
     expressions::{IPV4, Rule},
     namespace::{inside, network_of},
     sets,
-    sets::{Field, Set, WHOLE},
+    sets::{KeyField, Set, WHOLE},
 };
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use std::{
@@ -25,7 +25,7 @@ use std::{
 };
 
 const TABLE: &str = "disco-links";
-const OPEN: Set<2> = Set { table: TABLE, name: "open", key: [Field::Destination(WHOLE), Field::Port] };
+const OPEN: Set<2> = Set { table: TABLE, name: "open", key: [KeyField::Destination(WHOLE), KeyField::Port] };
 /// The socket that receives the connections for all of a container's links. Its address is not among the addresses of the links, which
 /// start with 127.80.
 const SOCKET: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 81, 0, 1), 1);

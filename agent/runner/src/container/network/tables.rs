@@ -7,7 +7,7 @@
 //! sees the caller's real address. The exception is a caller with a loopback address. Such an address is replaced, because the container
 //! could not send answers to it. Other machines and other containers cannot reach any other port of the container.
 
-use super::veth::{GATEWAY, Link, METADATA, METADATA_6, NAMES, PREFIX, name_of};
+use super::veth::{GATEWAY, HostInterface, METADATA, METADATA_6, NAMES, PREFIX, name_of};
 use crate::container::netlink::{
     expressions as nft,
     expressions::Rule,
@@ -20,20 +20,20 @@ use std::{io, net::IpAddr};
 
 /// A port of the node that leads to a port of the container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::container) struct Door {
+pub(in crate::container) struct PortMapping {
     /// The unspecified address (0.0.0.0 or ::) means all addresses of the node.
     pub address: IpAddr,
     pub port: u16,
     pub udp: bool,
     /// The port inside the container.
     pub inside: u16,
-    pub callers: Callers,
+    pub callers: AllowedSources,
 }
 
 /// Who may use a port of the node. The node's own programs always may.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub(in crate::container) enum Callers {
+pub(in crate::container) enum AllowedSources {
     #[default]
     #[n(0)]
     Everybody,
@@ -56,8 +56,8 @@ fn mark_of(number: u16) -> u32 {
 /// As netlink(7). In that case, nothing has changed.
 pub(in crate::container) fn make(
     name: &str,
-    link: Link,
-    doors: &[Door],
+    link: HostInterface,
+    doors: &[PortMapping],
     hidden: Option<[u8; 4]>,
     nodes: &[AddressRange],
 ) -> io::Result<()> {
@@ -82,13 +82,13 @@ pub(in crate::container) fn make(
             IpAddr::V6(own) => (nft::IPV6, own.octets().to_vec()),
         };
         let rule = || Rule::new(family);
-        let to_doors = |is_for: &dyn Fn(&Door) -> bool| -> Vec<Rule> {
+        let to_doors = |is_for: &dyn Fn(&PortMapping) -> bool| -> Vec<Rule> {
             let doors = doors.iter().filter(|door| door.address.is_ipv4() == own.is_ipv4() && is_for(door));
             doors.map(|door| to_container(door, rule(), link.number, own)).collect()
         };
         // A neighbour can send packets to our loopback addresses, and the kernel drops them only after these rules.
         let open_to = |callers| to_doors(&|door| door.callers == callers && !door.address.is_loopback());
-        let (mut from_outside, private) = (open_to(Callers::Everybody), open_to(Callers::Private));
+        let (mut from_outside, private) = (open_to(AllowedSources::Everybody), open_to(AllowedSources::Private));
         if !private.is_empty() {
             // Containers have private addresses too. Here `accept` only means that the packet is not redirected.
             from_outside.push(rule().interface_in().is(PREFIX.as_bytes()).accept());
@@ -127,13 +127,13 @@ pub(in crate::container) fn make(
 }
 
 /// Whether the tables still have their rules. A firewall's reload may have deleted them.
-pub(super) fn exist(name: &str, link: Link) -> bool {
+pub(super) fn exist(name: &str, link: HostInterface) -> bool {
     let mut chains =
         [(nft::DEVICES, "from-container"), (nft::IPV4, "addresses")].into_iter().chain(link.address_6.map(|_| (nft::IPV6, "addresses")));
     chains.all(|(family, chain)| nft::all_rules(family, name, chain).is_ok_and(|rules| !rules.is_empty()))
 }
 
-fn to_container(door: &Door, rule: Rule, number: u16, own: IpAddr) -> Rule {
+fn to_container(door: &PortMapping, rule: Rule, number: u16, own: IpAddr) -> Rule {
     let rule = match door.address {
         address if address.is_unspecified() => rule.destination_is_local(),
         // Other machines can send packets to this address, too.

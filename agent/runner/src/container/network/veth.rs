@@ -43,7 +43,7 @@ const FOR_NAMES: u8 = 53;
 
 /// The node's end of a pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::container) struct Link {
+pub(in crate::container) struct HostInterface {
     pub number: u16,
     /// The address of the container.
     pub address: Ipv4Addr,
@@ -56,22 +56,22 @@ pub(super) fn name_of(number: u16) -> String {
     format!("{PREFIX}{number:04x}")
 }
 
-impl Link {
-    pub(in crate::container) fn new([first, second]: [u8; 2], number: u16, has_ipv6: bool) -> Link {
+impl HostInterface {
+    pub(in crate::container) fn new([first, second]: [u8; 2], number: u16, has_ipv6: bool) -> HostInterface {
         let [third, fourth] = number.to_be_bytes();
         let address_6 = has_ipv6.then(|| Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 0, 0, 0, 0, number));
-        Link { number, address: Ipv4Addr::new(first, second, third, fourth), address_6 }
+        HostInterface { number, address: Ipv4Addr::new(first, second, third, fourth), address_6 }
     }
 
     /// The link of a running container.
-    pub(in crate::container) fn to(own: Ipv4Addr, host: IpAddr) -> Link {
+    pub(in crate::container) fn to(own: Ipv4Addr, host: IpAddr) -> HostInterface {
         let [first, second, third, fourth] = own.octets();
-        Link::new([first, second], u16::from_be_bytes([third, fourth]), needs_ipv6(host))
+        HostInterface::new([first, second], u16::from_be_bytes([third, fourth]), needs_ipv6(host))
     }
 
     /// Connects a container without an address. Uses the interface number `wanted` if it is free. `host`: the node's address.
-    pub(in crate::container) fn connect_container(network: &File, wanted: u16, host: IpAddr) -> Result<Link, RunnerError> {
-        Link::connect(network, range(), (0..TRIES).map(|more| wanted.wrapping_add(more)), host)
+    pub(in crate::container) fn connect_container(network: &File, wanted: u16, host: IpAddr) -> Result<HostInterface, RunnerError> {
+        HostInterface::connect(network, range(), (0..TRIES).map(|more| wanted.wrapping_add(more)), host)
     }
 
     /// Connects a namespace to that of this process, with the first free one of `numbers`.
@@ -80,13 +80,13 @@ impl Link {
         range: [u8; 2],
         numbers: impl Iterator<Item = u16>,
         host: IpAddr,
-    ) -> Result<Link, RunnerError> {
+    ) -> Result<HostInterface, RunnerError> {
         for number in numbers.filter(|number| ![0, u16::MAX].contains(number)) {
             match ask(None, &[pair(&name_of(number), hardware_address(number), network, None)]) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                 made => made.map_err(cannot("make its network interface (veth)"))?,
             }
-            let link = Link::new(range, number, needs_ipv6(host));
+            let link = HostInterface::new(range, number, needs_ipv6(host));
             return link.open().map(|()| link).map_err(cannot("connect its network with the node"));
         }
         Err("this node has no free address for its network".into())

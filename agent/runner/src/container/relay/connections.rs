@@ -3,7 +3,7 @@
 //! thread's own namespace.
 
 use super::{
-    super::channel::Member,
+    super::channel::RelayMember,
     names,
     target::{Route, Target},
 };
@@ -29,21 +29,21 @@ const SENDERS_MAX: usize = 250;
 /// How long to wait after accept(2) has failed, for example because too many files are open.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// A socket from the other network namespace, and where its connections or datagrams go.
-pub(super) enum Way {
+pub(super) enum RelayListener {
     Connections(TcpListener, Target),
     Datagrams(UdpSocket, Target),
-    Questions(UdpSocket, &'static Member),
+    Questions(UdpSocket, &'static RelayMember),
 }
 
 /// Forwards all traffic until the future `end` completes.
-pub(super) fn pass_on(ways: Vec<Way>, end: impl Future<Output = ()>) {
+pub(super) fn pass_on(ways: Vec<RelayListener>, end: impl Future<Output = ()>) {
     let executor = Rc::new(LocalExecutor::new());
     for way in ways {
         let passing = executor.clone();
         let pass = async move {
             let failed = match way {
-                Way::Connections(listener, target) => accept(listener, target, &passing).await,
-                Way::Datagrams(socket, target) => match Async::new(socket) {
+                RelayListener::Connections(listener, target) => accept(listener, target, &passing).await,
+                RelayListener::Datagrams(socket, target) => match Async::new(socket) {
                     Ok(socket) => {
                         let to = |sender: SocketAddr| target.admits(sender.ip()).then(|| target.fixed());
                         datagrams::pass_on(Rc::new(socket), to, SENDERS_MAX, &passing).await;
@@ -51,7 +51,7 @@ pub(super) fn pass_on(ways: Vec<Way>, end: impl Future<Output = ()>) {
                     }
                     Err(error) => Err(error),
                 },
-                Way::Questions(socket, member) => names::serve_datagrams(socket, member, &passing).await,
+                RelayListener::Questions(socket, member) => names::serve_datagrams(socket, member, &passing).await,
             };
             let _ = failed;
         };

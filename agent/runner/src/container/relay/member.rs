@@ -1,17 +1,17 @@
 //! A container's part in the cluster's network: `discod links` knows the names there, and carries the connections.
 
-use super::super::channel::Member;
+use super::super::channel::RelayMember;
 use async_io::Timer;
 use disco_model::{
-    network::table::Address,
+    network::table::Ipv4Address,
     services::{
-        runner::Resident,
+        runner::ResidentProcess,
         task::{TaskNumber, TaskOrder},
     },
 };
 use disco_os::{
     descriptor, frame,
-    resident::{self, Home},
+    resident::{self, ProcessFiles},
 };
 use futures_lite::FutureExt;
 use minicbor::{Encode, bytes::ByteVec};
@@ -44,22 +44,22 @@ enum Message {
         #[n(0)]
         task: TaskNumber,
         #[n(1)]
-        to: Address,
+        to: Ipv4Address,
         #[n(2)]
         port: u16,
     },
 }
 
-impl Member {
+impl RelayMember {
     /// `folder` is the task's. A runner without root keeps it in `tasks/` of the daemon's data dir.
-    pub(super) fn of(order: &TaskOrder, folder: &Path) -> Option<Member> {
+    pub(super) fn of(order: &TaskOrder, folder: &Path) -> Option<RelayMember> {
         let options = order.spec.container.as_ref()?.network_options().cloned().unwrap_or_default();
         let folder = folder.ancestors().nth(2).unwrap_or(folder).to_string_lossy().into_owned();
-        Some(Member { task: order.number, address: order.address?, folder, name_servers: options.dns, is_internal: options.internal })
+        Some(RelayMember { task: order.number, address: order.address?, folder, name_servers: options.dns, is_internal: options.internal })
     }
 
     pub(super) fn is_in_cluster(&self, to: SocketAddrV4) -> bool {
-        Address::from(*to.ip()).range() == self.address.range()
+        Ipv4Address::from(*to.ip()).range() == self.address.range()
     }
 
     /// Answers a DNS question. `None`: it is not for a name of the cluster.
@@ -76,7 +76,8 @@ impl Member {
     }
 
     async fn send(&self, message: &Message) -> io::Result<Async<UnixStream>> {
-        let mut links = resident::connect(&Home { folder: Path::new(&self.folder), role: Resident::Links }.current()).await?;
+        let mut links =
+            resident::connect(&ProcessFiles { folder: Path::new(&self.folder), role: ResidentProcess::Links }.current()).await?;
         frame::send(&mut links, message).await?;
         Ok(links)
     }

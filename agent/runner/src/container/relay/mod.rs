@@ -20,16 +20,16 @@ mod target;
 pub(crate) use inside::GATEWAY;
 pub(super) use inside::OWN;
 
-use self::{connections::Way, target::Target};
+use self::{connections::RelayListener, target::Target};
 use super::{
     channel,
-    channel::{Errand, Member, RelayOrder, RelayPort},
+    channel::{ChildCommand, RelayMember, RelayOrder, RelayPort},
     helper,
-    network::tables::Door,
+    network::tables::PortMapping,
 };
 use crate::{
     error::{RunnerError, cannot},
-    setup::context::Stage,
+    setup::context::TaskResources,
 };
 use disco_model::services::task::TaskOrder;
 use disco_os::{
@@ -54,31 +54,31 @@ use std::{
 const FILES_MAX: u64 = 4096;
 
 /// Connects the network of the process `first`, which must be in a user namespace of this user. When this returns, the ports are open.
-pub(super) fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door], task: &TaskOrder) -> Result<(), RunnerError> {
-    let port = |door: &Door| RelayPort {
+pub(super) fn connect(stage: &TaskResources, first: u32, host: IpAddr, doors: &[PortMapping], task: &TaskOrder) -> Result<(), RunnerError> {
+    let port = |door: &PortMapping| RelayPort {
         at: SocketAddr::new(door.address, door.port).to_string(),
         udp: door.udp,
         inside: door.inside,
         callers: door.callers,
     };
     // A socket at `::` takes IPv4 too.
-    let is_needed = |door: &&Door| {
+    let is_needed = |door: &&PortMapping| {
         host.is_ipv4()
             || door.address != Ipv4Addr::UNSPECIFIED
-            || !doors.contains(&Door { address: Ipv6Addr::UNSPECIFIED.into(), ..**door })
+            || !doors.contains(&PortMapping { address: Ipv6Addr::UNSPECIFIED.into(), ..**door })
     };
     let order = RelayOrder {
         first,
         host: host.to_string(),
         ports: doors.iter().filter(is_needed).map(port).collect(),
-        member: Member::of(task, &stage.folder),
+        member: RelayMember::of(task, &stage.folder),
     };
     let (program, control) = helper::beside()?;
     let child = stage.fork_beside(&program, None)?;
     let pid = child.pid;
     child.release().map_err(|failure| cannot("start the relay for its network")(failure.source))?;
     drop(program);
-    let sent = channel::send(&control, &Errand::Relay(order)).map_err(cannot("tell the relay what to connect"));
+    let sent = channel::send(&control, &ChildCommand::Relay(order)).map_err(cannot("tell the relay what to connect"));
     // The relay continues in the background, and is no longer a child of this process.
     wait_for(pid);
     sent.and_then(|()| block_on(channel::answer(control)))
@@ -123,10 +123,10 @@ pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible
     control.shutdown(Shutdown::Both).map_err(cannot("report that the relay is ready"))?;
     syscall::give_back_memory();
     let names = match member {
-        Some(member) => Way::Questions(names, member),
-        None => Way::Datagrams(names, Target::NameServer),
+        Some(member) => RelayListener::Questions(names, member),
+        None => RelayListener::Datagrams(names, Target::NameServer),
     };
-    let from_container = vec![Way::Connections(connections, Target::Outside { host, member }), names];
+    let from_container = vec![RelayListener::Connections(connections, Target::Outside { host, member }), names];
     let container = Async::new_nonblocking(container).map_err(cannot("watch the container"))?;
     connections::pass_on(from_container, async {
         let _ = container.readable().await;
@@ -135,12 +135,12 @@ pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible
 }
 
 /// Opens a port of the node.
-fn open(port: &RelayPort, own: IpAddr, host: IpAddr) -> Result<Way, RunnerError> {
+fn open(port: &RelayPort, own: IpAddr, host: IpAddr) -> Result<RelayListener, RunnerError> {
     let at: SocketAddr = port.at.parse().map_err(|_| format!("`{}` is not an address with a port", port.at))?;
     let target = Target::Inside { port: SocketAddr::new(own, port.inside), callers: port.callers, host };
     let opened = match port.udp {
-        true => UdpSocket::bind(at).map(|socket| Way::Datagrams(socket, target)),
-        false => TcpListener::bind(at).map(|socket| Way::Connections(socket, target)),
+        true => UdpSocket::bind(at).map(|socket| RelayListener::Datagrams(socket, target)),
+        false => TcpListener::bind(at).map(|socket| RelayListener::Connections(socket, target)),
     };
     opened.map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => only_root(at.port()).into(),

@@ -1,8 +1,8 @@
 //! Where the connections and datagrams of a container go.
 
-use super::{super::channel::Member, inside::GATEWAY};
+use super::{super::channel::RelayMember, inside::GATEWAY};
 use crate::container::network::{
-    tables::Callers,
+    tables::AllowedSources,
     veth::{METADATA, NAMES},
 };
 use disco_model::{base::address_range::is_private_caller, network::table};
@@ -18,9 +18,9 @@ const NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Target {
     /// A port of the container. `host`: the node's own address.
-    Inside { port: SocketAddr, callers: Callers, host: IpAddr },
+    Inside { port: SocketAddr, callers: AllowedSources, host: IpAddr },
     /// The address that the container wanted to reach. `host`: the node's own address.
-    Outside { host: IpAddr, member: Option<&'static Member> },
+    Outside { host: IpAddr, member: Option<&'static RelayMember> },
     /// The name server of the node.
     NameServer,
 }
@@ -28,8 +28,8 @@ pub(super) enum Target {
 /// Where one connection goes.
 pub(super) enum Route {
     To(SocketAddr),
-    Names(&'static Member),
-    Cluster(&'static Member, SocketAddrV4),
+    Names(&'static RelayMember),
+    Cluster(&'static RelayMember, SocketAddrV4),
 }
 
 impl Target {
@@ -37,7 +37,10 @@ impl Target {
     pub(super) fn admits(self, caller: IpAddr) -> bool {
         let Target::Inside { callers, host, .. } = self else { return true };
         let caller = caller.to_canonical();
-        callers == Callers::Everybody || caller.is_loopback() || caller == host || callers == Callers::Private && is_private_caller(caller)
+        callers == AllowedSources::Everybody
+            || caller.is_loopback()
+            || caller == host
+            || callers == AllowedSources::Private && is_private_caller(caller)
     }
 
     /// Where a connection goes. `None`: the caller may not go there.

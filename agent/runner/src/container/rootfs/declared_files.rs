@@ -2,10 +2,10 @@
 
 use super::{cover::PLAIN, mounts::make_place};
 use crate::{
-    container::{plan::GivenFile, users::Who},
+    container::{plan::DeclaredFile, users::ProcessUser},
     error::{RunnerError, cannot},
 };
-use disco_model::services::container_options::FileRights;
+use disco_model::services::container_options::FilePermissions;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
 use std::{
     fs::{self, Permissions},
@@ -17,15 +17,15 @@ use std::{
 const FOLDER: &str = "/dev/.disco-files";
 
 /// Attaches the files. No user in the container can change them, as with Docker's secrets. Call it after `pivot_root`.
-pub(in crate::container) fn attach(files: &[GivenFile], who: Option<&Who>) -> Result<(), RunnerError> {
+pub(in crate::container) fn attach(files: &[DeclaredFile], who: Option<&ProcessUser>) -> Result<(), RunnerError> {
     if files.is_empty() {
         return Ok(());
     }
     fs::create_dir(FOLDER).map_err(cannot("make a folder for `files`"))?;
     mount("tmpfs", FOLDER, "tmpfs", PLAIN, Some(c"mode=700")).map_err(cannot("make a place for `files`"))?;
-    for (number, GivenFile { path, bytes, rights }) in files.iter().enumerate() {
+    for (number, DeclaredFile { path, bytes, rights }) in files.iter().enumerate() {
         let file = format!("{FOLDER}/{number}");
-        let FileRights { uid, gid, mode, adapt } = *rights;
+        let FilePermissions { uid, gid, mode, adapt } = *rights;
         let uid = who.filter(|who| adapt && !who.may(4, (uid, gid, mode))).map_or(uid, |who| who.uid);
         let flags = if mode & 0o111 == 0 { PLAIN } else { PLAIN - MountFlags::NOEXEC };
         let written = fs::write(&file, bytes).and_then(|()| chown(&file, Some(uid), Some(gid)));

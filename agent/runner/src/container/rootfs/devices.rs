@@ -5,7 +5,7 @@
 
 use super::mounts::make_place;
 use crate::{
-    container::plan::Root,
+    container::plan::RootPlan,
     error::{RunnerError, cannot},
 };
 use rustix::{
@@ -42,7 +42,7 @@ pub(in crate::container) struct Device {
 }
 
 /// Opens the devices of the node.
-pub(in crate::container) fn open(root: &Root) -> Result<Vec<Device>, RunnerError> {
+pub(in crate::container) fn open(root: &RootPlan) -> Result<Vec<Device>, RunnerError> {
     let inside = |device: &String| root.surroundings.device_paths.as_ref().and_then(|paths| paths.get(device)).unwrap_or(device).clone();
     let of_node = (root.privileged || root.devices.iter().any(|device| device == "/dev")).then(all).into_iter().flatten();
     let mut paths: BTreeMap<String, String> =

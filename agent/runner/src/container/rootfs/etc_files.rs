@@ -2,7 +2,7 @@
 
 use crate::{
     container::{
-        plan::{Network, Root},
+        plan::{Network, RootPlan},
         relay,
     },
     error::{RunnerError, cannot},
@@ -22,15 +22,15 @@ const PUBLIC: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 const PUBLIC_6: [&str; 2] = ["2001:4860:4860::8888", "2001:4860:4860::8844"];
 
 /// What the files will contain.
-pub(in crate::container) struct Texts {
+pub(in crate::container) struct EtcFiles {
     host_name: String,
     hosts: String,
     resolv: String,
 }
 
-impl Texts {
+impl EtcFiles {
     /// Reads the node's files. Call it before `pivot_root`.
-    pub(in crate::container) fn new(root: &Root) -> Texts {
+    pub(in crate::container) fn new(root: &RootPlan) -> EtcFiles {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let options = root.surroundings.network.clone().unwrap_or_default();
         let names = options.domain.as_ref().map_or(root.host_name.clone(), |domain| format!("{0}.{domain} {0}", root.host_name));
@@ -58,7 +58,7 @@ impl Texts {
             hosts.push('\n');
         }
         hosts.extend(root.hosts.iter().map(|(address, name)| format!("{address}\t{name}\n")));
-        Texts { host_name: root.host_name.clone(), hosts, resolv: as_declared(resolv, &options) }
+        EtcFiles { host_name: root.host_name.clone(), hosts, resolv: as_declared(resolv, &options) }
     }
 
     /// Writes the files and sets the host name. The new files replace those of the image, which are often broken links.

@@ -2,9 +2,9 @@
 
 use super::{mounts::COPIES, root::UPPER};
 use crate::{
-    container::planned_mounts::Earlier,
+    container::planned_mounts::PreviousContainer,
     error::{RunnerError, cannot},
-    record::Tasks,
+    record::TaskRecords,
 };
 use disco_model::services::{
     container::MountSource,
@@ -13,7 +13,7 @@ use disco_model::services::{
 use std::{fs, io::ErrorKind};
 
 /// After a restart of the service: moves the own files of the predecessor into the task's folder, unless the task has some already.
-pub(crate) fn take_files(tasks: &Tasks, order: &TaskOrder) -> Result<(), RunnerError> {
+pub(crate) fn take_files(tasks: &TaskRecords, order: &TaskOrder) -> Result<(), RunnerError> {
     let folder = tasks.folder(order.number);
     for name in [COPIES, UPPER] {
         for (before, _) in order.follows.iter().filter(|(_, what)| *what == HandOver::All) {
@@ -33,7 +33,7 @@ pub(crate) fn take_files(tasks: &Tasks, order: &TaskOrder) -> Result<(), RunnerE
 
 /// After an update that has added volumes: the container whose files belong in them. `None` if there is none, or if its files are gone
 /// because a runner of an earlier release has ended it.
-pub(in crate::container) fn earlier(tasks: &Tasks, order: &TaskOrder) -> Result<Option<Earlier>, RunnerError> {
+pub(in crate::container) fn earlier(tasks: &TaskRecords, order: &TaskOrder) -> Result<Option<PreviousContainer>, RunnerError> {
     let Some((number, _)) = order.follows.iter().find(|(_, what)| *what == HandOver::Volumes) else { return Ok(None) };
     let (folder, task) = (tasks.folder(*number), tasks.read(*number).map_err(cannot("read the record of its predecessor"))?);
     let Some((image, before)) = task.and_then(|task| task.image.zip(task.order.spec.container)) else { return Ok(None) };
@@ -42,7 +42,7 @@ pub(in crate::container) fn earlier(tasks: &Tasks, order: &TaskOrder) -> Result<
         MountSource::Local(files) => Some(files.packed?.layer.hex()),
         _ => None,
     };
-    Ok(folder.join(UPPER).exists().then(|| Earlier {
+    Ok(folder.join(UPPER).exists().then(|| PreviousContainer {
         folder: folder.to_string_lossy().into_owned(),
         layers: image.layers.iter().rev().map(|layer| layer.hex()).collect(),
         paths: mounts.map(|mount| (mount.path.clone(), first_layer(&mount.path))).collect(),

@@ -6,16 +6,16 @@
 //! of the files that were delivered into it.
 
 use crate::container::{
-    users::Who,
+    users::ProcessUser,
     volumes::{
         copy,
-        copy::Seen,
-        uploads::{Delivery, Listing, join},
+        copy::AttachedMount,
+        uploads::{FileListing, UploadDelivery, join},
     },
 };
 use disco_model::{
     base::codec,
-    services::{container::Part, task::HeldFiles},
+    services::{container::VolumePart, task::HeldFiles},
 };
 use rustix::{
     fs::{Mode, OFlags, ResolveFlags, XattrFlags, lgetxattr, lsetxattr, openat2},
@@ -29,12 +29,12 @@ use std::{
 };
 
 const DELIVERED: &str = "user.disco.delivered";
-/// The note with the [`Listing`] of the whole volume.
+/// The note with the [`FileListing`] of the whole volume.
 const LISTING: &str = "listing";
 
 /// What a part needs from the node.
 pub(crate) struct OpenPart<'a> {
-    pub part: &'a Part,
+    pub part: &'a VolumePart,
     /// As written in cluster.js.
     pub written: &'a str,
     pub service: &'a str,
@@ -47,31 +47,31 @@ pub(crate) struct OpenPart<'a> {
 }
 
 /// Where the container gets a part.
-pub(in crate::container) struct Place<'a> {
+pub(in crate::container) struct PartMountPoint<'a> {
     pub volume: &'a Path,
     pub notes: &'a Path,
     /// The path in the container.
     pub at: &'a Path,
     /// The user that will write to it. `None`: the mount is read-only, or the user is unknown.
-    pub writer: Option<&'a Who>,
+    pub writer: Option<&'a ProcessUser>,
 }
 
 impl OpenPart<'_> {
     /// Returns a mount of the part, and the changes that were not delivered.
-    pub(in crate::container) fn prepare(self, place: &Place) -> io::Result<(OwnedFd, Option<HeldFiles>)> {
+    pub(in crate::container) fn prepare(self, place: &PartMountPoint) -> io::Result<(OwnedFd, Option<HeldFiles>)> {
         let below = Path::new(&self.part.below);
         let to = join(place.volume, below);
         let folder = if self.part.is_file { below.parent().unwrap_or(below) } else { below };
         let is_new = fs::symlink_metadata(&to).is_err() || fs::read_dir(&to).is_ok_and(|mut entries| entries.next().is_none());
         make_folders(place.volume, folder)?;
         let note = place.notes.join(format!("{:016x}", codec::fingerprint(self.part.below.as_bytes())));
-        let first = self.first.as_ref().map(Seen::new).transpose()?;
+        let first = self.first.as_ref().map(AttachedMount::new).transpose()?;
         let took = place.notes.join(format!("{:016x}.took", codec::fingerprint(format!("{} {}", self.service, self.written).as_bytes())));
         if let Some(own) = self.own_copy.as_ref().filter(|_| !took.exists()) {
-            let own = Seen::new(own)?;
+            let own = AttachedMount::new(own)?;
             // A copy that was never written must not take the place of one that another service has brought.
             let is_written =
-                first.as_ref().map_or(Ok(true), |first| Ok::<_, io::Error>(!Listing::of(first)?.is_like(&Listing::of(&own)?)))?;
+                first.as_ref().map_or(Ok(true), |first| Ok::<_, io::Error>(!FileListing::of(first)?.is_like(&FileListing::of(&own)?)))?;
             if is_written || fs::symlink_metadata(&to).is_err() {
                 copy::make_way(&own, &to).and_then(|()| copy::one(&own, &to, &fs::metadata(&*own)?)).and_then(|()| copy::sync(&to))?;
             }
@@ -79,7 +79,7 @@ impl OpenPart<'_> {
         }
         let (mut held, mut owner) = (None, 0);
         if let Some((layer, files)) = &self.layer {
-            let from = Seen::new(files)?;
+            let from = AttachedMount::new(files)?;
             owner = fs::metadata(&*from)?.uid();
             held = self.deliver(layer, &from, place, &note, first.as_deref())?;
         }
@@ -103,7 +103,14 @@ impl OpenPart<'_> {
 
     /// Delivers the files `from` of this layer, unless they are there or would replace the service's own. `note` has the layer that the
     /// part has got last, and is empty if that is not known.
-    fn deliver(&self, layer: &str, from: &Path, place: &Place, note: &Path, first: Option<&Path>) -> io::Result<Option<HeldFiles>> {
+    fn deliver(
+        &self,
+        layer: &str,
+        from: &Path,
+        place: &PartMountPoint,
+        note: &Path,
+        first: Option<&Path>,
+    ) -> io::Result<Option<HeldFiles>> {
         let (below, noted) = (Path::new(&self.part.below), fs::read_to_string(note).ok());
         let (to, begun) = (join(place.volume, below), note.with_extension("begun"));
         let is_missing = self.part.is_file && fs::symlink_metadata(&to).is_err();
@@ -114,21 +121,21 @@ impl OpenPart<'_> {
         if !is_missing && noted.as_deref() == Some(layer) && !begun.exists() {
             return Ok(None);
         }
-        let (mut all, new) = (listing(&place.notes.join(LISTING)), Listing::of(from)?);
+        let (mut all, new) = (listing(&place.notes.join(LISTING)), FileListing::of(from)?);
         let mut last = all.part(below);
         match (first, delivered(&to)) {
-            _ if is_missing => last = Listing::default(),
+            _ if is_missing => last = FileListing::default(),
             _ if noted.is_some() || last == new => {}
             (_, Some(delivered)) if delivered == layer => last = new.clone(),
-            (Some(first), None) => last = Listing::of(first)?,
-            _ => Delivery { from, to: &to, last: &Listing::default(), new: &new }.recognize(&mut last)?,
+            (Some(first), None) => last = FileListing::of(first)?,
+            _ => UploadDelivery { from, to: &to, last: &FileListing::default(), new: &new }.recognize(&mut last)?,
         }
         if begun.exists() {
-            Delivery { from, to: &to, last: &last.clone(), new: &listing(&begun) }.note_arrived(&mut last)?;
+            UploadDelivery { from, to: &to, last: &last.clone(), new: &listing(&begun) }.note_arrived(&mut last)?;
         }
-        let delivery = Delivery { from, to: &to, last: &last, new: &new };
+        let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
         let lost = if used.as_ref().is_some_and(|used| !used.exists()) { Vec::new() } else { delivery.losses()? };
-        let mut write_listing = |listing: &Listing| {
+        let mut write_listing = |listing: &FileListing| {
             all.remove(below);
             all.add(below, listing.clone());
             write_note(&place.notes.join(LISTING), &codec::encode(&all))
@@ -172,13 +179,13 @@ impl OpenMerge {
         if done.exists() {
             return Ok(());
         }
-        let (from, to) = (Seen::new(&self.files)?, join(volume, below));
+        let (from, to) = (AttachedMount::new(&self.files)?, join(volume, below));
         let is_new = fs::read_dir(&to).map_or(true, |mut entries| entries.next().is_none());
         make_folders(volume, below)?;
         if is_new { copy::folder(&from, &to) } else { copy::entries(&from, &to) }?;
         copy::sync(&to)?;
         let mut all = listing(&notes.join(LISTING));
-        all.add(below, listing(&Seen::new(&self.notes)?.join(LISTING)));
+        all.add(below, listing(&AttachedMount::new(&self.notes)?.join(LISTING)));
         write_note(&notes.join(LISTING), &codec::encode(&all))?;
         write_note(&done, b"")?;
         File::open(notes)?.sync_all()
@@ -186,7 +193,7 @@ impl OpenMerge {
 }
 
 /// Without a readable note, every file that differs counts as the service's own.
-fn listing(note: &Path) -> Listing {
+fn listing(note: &Path) -> FileListing {
     fs::read(note).ok().and_then(|bytes| codec::decode(&bytes).ok()).unwrap_or_default()
 }
 
@@ -207,11 +214,11 @@ fn make_folders(volume: &Path, below: &Path) -> io::Result<()> {
 /// On the user's machine, the files belong to whoever has made them. If the container could not write to them, those of `owners` go to
 /// the container's user. An image that starts as root shows by its own folder at this path which user it will switch to.
 /// Returns whether the container can write now.
-fn suit(to: &Path, at: &Path, who: &Who, owners: &[u32], is_new: bool) -> io::Result<bool> {
+fn suit(to: &Path, at: &Path, who: &ProcessUser, owners: &[u32], is_new: bool) -> io::Result<bool> {
     let about = fs::symlink_metadata(to)?;
     let of_image = fs::metadata(at).ok().filter(|_| is_new && who.uid == 0).map(|like| (like.uid(), like.gid()));
     let (uid, gid) = of_image.unwrap_or((who.uid, who.gid));
-    let user = Who { uid, gid, groups: [&who.groups[..], &[gid]].concat(), home: String::new() };
+    let user = ProcessUser { uid, gid, groups: [&who.groups[..], &[gid]].concat(), home: String::new() };
     let needs = if about.is_dir() { 7 } else { 6 };
     if about.uid() == uid || user.may(needs, (about.uid(), about.gid(), about.mode())) {
         return Ok(true);

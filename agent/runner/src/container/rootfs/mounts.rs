@@ -2,18 +2,18 @@
 
 use super::{
     cover::hide,
-    local_parts::{OpenMerge, OpenPart, Place},
+    local_parts::{OpenMerge, OpenPart, PartMountPoint},
 };
 use crate::{
     container::{
-        plan::{Places, Root},
-        planned_mounts::{Attached, Content, Source},
-        users::Who,
+        plan::{HostPaths, RootPlan},
+        planned_mounts::{MountOrigin, PlannedMount, VolumeContent},
+        users::ProcessUser,
         volumes::{
             copy,
-            copy::Seen,
+            copy::AttachedMount,
             folders,
-            folders::{First, Unfilled},
+            folders::{InitialContent, UnfilledVolume},
             nfs,
         },
     },
@@ -50,7 +50,7 @@ pub(super) const COPIES: &str = "copies";
 pub(in crate::container) struct Opened<'a> {
     /// As in the plan: outer folders come first.
     pub mounts: Vec<Open<'a>>,
-    volumes: BTreeMap<&'a Source, Volume>,
+    volumes: BTreeMap<&'a MountOrigin, Volume>,
     /// See [`COPIES`]. `None`: no mount needs it.
     copies: Option<OwnedFd>,
     /// The file that tells the runner which changes were not delivered. `None`: no mount is a part.
@@ -58,7 +58,7 @@ pub(in crate::container) struct Opened<'a> {
 }
 
 pub(in crate::container) struct Open<'a> {
-    mount: &'a Attached,
+    mount: &'a PlannedMount,
     /// `None`: the image's own folder, a link to the daemon's socket, or a part that [`fill`] has not prepared yet.
     tree: Option<OwnedFd>,
     /// Parts that the container must not see, relative to the source.
@@ -75,7 +75,7 @@ impl Open<'_> {
     }
 
     pub(super) fn is_folder_of_node(&self) -> bool {
-        matches!(self.mount.source, Source::Node(_)) && self.tree.is_some()
+        matches!(self.mount.source, MountOrigin::Node(_)) && self.tree.is_some()
     }
 }
 
@@ -84,7 +84,7 @@ struct Volume {
     /// A further mount of the volume, through which it is filled.
     seen: OwnedFd,
     /// A new volume, what it begins with, and the path of its first mount.
-    unfilled: Option<(Unfilled, First, PathBuf)>,
+    unfilled: Option<(UnfilledVolume, InitialContent, PathBuf)>,
     /// A mount of the folder with its notes, if it has parts.
     notes: Option<OwnedFd>,
     merges: Vec<OpenMerge>,
@@ -103,49 +103,50 @@ pub(crate) fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<Path
     own
 }
 
-/// Opens the sources of all mounts. Call it before `pivot_root`. `before`: the files of `Root::before`.
-pub(in crate::container) fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -> Result<Opened<'a>, RunnerError> {
-    let Root { mounts, places, .. } = root;
+/// Opens the sources of all mounts. Call it before `pivot_root`. `before`: the files of `RootPlan::before`.
+pub(in crate::container) fn open<'a>(root: &'a RootPlan, before: Option<&OwnedFd>) -> Result<Opened<'a>, RunnerError> {
+    let RootPlan { mounts, places, .. } = root;
     // Opening a new volume locks it. The map sorts the volumes, so that all containers take these locks in the same order.
-    let firsts: BTreeMap<&Source, &Attached> = mounts.iter().rev().map(|mount| (&mount.source, mount)).collect();
+    let firsts: BTreeMap<&MountOrigin, &PlannedMount> = mounts.iter().rev().map(|mount| (&mount.source, mount)).collect();
     let (mut folders, mut volumes) = (BTreeMap::new(), BTreeMap::new());
     for (source, mount) in firsts {
-        if let Source::Volume { project, name } = source {
+        if let MountOrigin::Volume { project, name } = source {
             let (folder, volume) = open_volume(root, mount, (project, name), before)?;
             folders.insert(source, folder);
             volumes.insert(source, volume);
         }
     }
-    let sockets =
-        mounts.iter().find_map(|mount| if let Source::KeySocket(task) = mount.source { key_socket_of(places, task).ok() } else { None });
+    let sockets = mounts
+        .iter()
+        .find_map(|mount| if let MountOrigin::KeySocket(task) = mount.source { key_socket_of(places, task).ok() } else { None });
     let has_docker_api = sockets.as_ref().is_some_and(|folder| statat(folder, docker_api::NAME, AtFlags::SYMLINK_NOFOLLOW).is_ok());
-    let open = |mount: &'a Attached| {
+    let open = |mount: &'a PlannedMount| {
         let mut open = Open { mount, tree: None, hidden: Vec::new(), part: open_part(root, mount)?, to_fill: None };
         let has = |option| root.surroundings.binds_with(&mount.path, option);
         match &mount.source {
-            Source::Volume { .. } if open.part.is_none() => open.tree = Some(tree(&folders[&mount.source])?),
-            Source::Node(path)
+            MountOrigin::Volume { .. } if open.part.is_none() => open.tree = Some(tree(&folders[&mount.source])?),
+            MountOrigin::Node(path)
                 if is_socket(path) && has_docker_api && (root.surroundings.docker_api.is_some() || !Path::new(path).exists()) => {}
-            Source::Node(path) if has(BindOption::NoCreate) && !Path::new(path).exists() => {
+            MountOrigin::Node(path) if has(BindOption::NoCreate) && !Path::new(path).exists() => {
                 return Err(format!("this node has no {path}, and it must not be made: mount its disk, or make the folder").into());
             }
-            Source::Node(path) => {
+            MountOrigin::Node(path) => {
                 (open.tree, open.hidden) = of_node(Path::new(path), &places.own).map(|(tree, hidden)| (Some(tree), hidden))?;
                 open.to_fill = has(BindOption::Copy).then(|| of_node(Path::new(path), &places.own)).transpose()?.map(|(tree, _)| tree);
             }
-            Source::Layer(layer) => open.tree = Some(tree(&content_of(places, layer)?)?),
-            Source::Nfs(share) => open.tree = Some(nfs::open(share, places.runner_pid)?),
-            Source::KeySocket(task) => open.tree = Some(tree(&key_socket_of(places, *task).map_err(cannot("find its sockets"))?)?),
-            Source::Volume { .. } | Source::Image => {}
+            MountOrigin::Layer(layer) => open.tree = Some(tree(&content_of(places, layer)?)?),
+            MountOrigin::Nfs(share) => open.tree = Some(nfs::open(share, places.runner_pid)?),
+            MountOrigin::KeySocket(task) => open.tree = Some(tree(&key_socket_of(places, *task).map_err(cannot("find its sockets"))?)?),
+            MountOrigin::Volume { .. } | MountOrigin::Image => {}
         }
         Ok(open)
     };
     // With Docker's own socket, the daemon has made none.
     let is_needed =
-        |mount: &&Attached| !matches!(mount.source, Source::KeySocket(_)) || sockets.is_some() || root.surroundings.keys.is_some();
+        |mount: &&PlannedMount| !matches!(mount.source, MountOrigin::KeySocket(_)) || sockets.is_some() || root.surroundings.keys.is_some();
     let mounts = mounts.iter().filter(is_needed).map(open).collect::<Result<Vec<_>, RunnerError>>()?;
     let (copies, held) = (format!("{}/{COPIES}", places.task), format!("{}/{HELD}", places.task));
-    let copies = mounts.iter().any(|open| matches!(open.mount.source, Source::Layer(_))).then(|| {
+    let copies = mounts.iter().any(|open| matches!(open.mount.source, MountOrigin::Layer(_))).then(|| {
         tree(&fs::create_dir_all(&copies).and_then(|()| File::open(&copies)).map_err(cannot("make a folder for its files"))?.into())
     });
     let held = mounts.iter().any(|open| open.part.is_some()).then(|| File::create(held).map_err(cannot("make a file in its folder")));
@@ -154,33 +155,33 @@ pub(in crate::container) fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -
 
 /// `mount`: the first mount of the volume.
 fn open_volume(
-    root: &Root,
-    mount: &Attached,
+    root: &RootPlan,
+    mount: &PlannedMount,
     (project, name): (&str, &str),
     before: Option<&OwnedFd>,
 ) -> Result<(OwnedFd, Volume), RunnerError> {
     let places = &root.places;
     let (folder, unfilled) = folders::open(&places.volumes, project, name)?;
     let first = || match &mount.content {
-        Content::Nothing | Content::Part { .. } => Ok(First::Nothing),
-        Content::Once(layer) => Ok(First::Packed(tree(&content_of(places, layer)?)?)),
-        Content::Image => {
+        VolumeContent::Nothing | VolumeContent::Part { .. } => Ok(InitialContent::Nothing),
+        VolumeContent::Once(layer) => Ok(InitialContent::Packed(tree(&content_of(places, layer)?)?)),
+        VolumeContent::Image => {
             let Some(files) = before.filter(|_| root.before.iter().any(|before| before.paths.contains_key(&mount.path))) else {
-                return Ok(First::Image);
+                return Ok(InitialContent::Image);
             };
             let (flags, resolve) =
                 (OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS);
             match openat2(files, &*mount.path, flags, Mode::empty(), resolve) {
-                Err(Errno::NOENT | Errno::NOTDIR) => Ok(First::Image),
-                opened => tree(&opened.map_err(cannot(format!("open {} of its predecessor", mount.path)))?).map(First::Earlier),
+                Err(Errno::NOENT | Errno::NOTDIR) => Ok(InitialContent::Image),
+                opened => tree(&opened.map_err(cannot(format!("open {} of its predecessor", mount.path)))?).map(InitialContent::Earlier),
             }
         }
     };
     let unfilled = unfilled.map(|volume| Ok::<_, RunnerError>((volume, first()?, PathBuf::from(&mount.path)))).transpose()?;
-    let notes = matches!(mount.content, Content::Part { .. }).then(|| tree(&folders::open_notes(&places.volumes, project, name)?));
+    let notes = matches!(mount.content, VolumeContent::Part { .. }).then(|| tree(&folders::open_notes(&places.volumes, project, name)?));
     let mut merges = Vec::new();
     for (source, below) in &mount.merges {
-        if let Source::Volume { project, name } = source {
+        if let MountOrigin::Volume { project, name } = source {
             let (files, None) = folders::open(&places.volumes, project, name)? else {
                 return Err(format!("the volume `{name}` must be copied into another one, but its files are not on this node").into());
             };
@@ -192,8 +193,8 @@ fn open_volume(
     Ok((folder, volume))
 }
 
-fn open_part<'a>(root: &Root, mount: &'a Attached) -> Result<Option<OpenPart<'a>>, RunnerError> {
-    let Content::Part { part, written, layer, service } = &mount.content else { return Ok(None) };
+fn open_part<'a>(root: &RootPlan, mount: &'a PlannedMount) -> Result<Option<OpenPart<'a>>, RunnerError> {
+    let VolumeContent::Part { part, written, layer, service } = &mount.content else { return Ok(None) };
     let files = |layer: &str| {
         let files = tree(&content_of(&root.places, layer)?)?;
         restrict_mounts(&files, true, false).map_err(cannot("protect a layer")).map(|()| files)
@@ -217,14 +218,14 @@ fn copy_name(path: &str) -> String {
 }
 
 /// Opens the file or folder that a layer holds. The layer was packed from local files next to cluster.js.
-fn content_of(places: &Places, layer: &str) -> Result<OwnedFd, RunnerError> {
+fn content_of(places: &HostPaths, layer: &str) -> Result<OwnedFd, RunnerError> {
     let path = format!("{}/{}/{layer}/{CONTENT}", places.runner, layers::FOLDER);
     let opened = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
     opened.map_err(|_| format!("layer {layer} with its files is not on this node: start the task again").into())
 }
 
 /// The daemon owns this folder, so a link there must not lead root elsewhere.
-fn key_socket_of(places: &Places, task: u64) -> io::Result<OwnedFd> {
+fn key_socket_of(places: &HostPaths, task: u64) -> io::Result<OwnedFd> {
     let (path, flags) = (format!("{}/{task}", key_socket::FOLDER), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC);
     Ok(openat2(File::open(&places.daemon)?, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
@@ -268,17 +269,17 @@ fn tree(source: &OwnedFd) -> Result<OwnedFd, RunnerError> {
 
 /// Fills new volumes, delivers files from beside cluster.js, and lets the container's user `who` use them. Call it after `pivot_root`,
 /// and before any mount is attached.
-pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> Result<(), RunnerError> {
+pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&ProcessUser>) -> Result<(), RunnerError> {
     let mut held = Vec::new();
     for (source, volume) in std::mem::take(&mut opened.volumes) {
         let mut parts: Vec<_> = opened.mounts.iter_mut().filter(|open| open.mount.source == *source && open.part.is_some()).collect();
         if volume.unfilled.is_none() && parts.is_empty() {
             continue;
         }
-        let seen = Seen::new(&volume.seen).map_err(cannot("open a volume"))?;
+        let seen = AttachedMount::new(&volume.seen).map_err(cannot("open a volume"))?;
         volume.unfilled.map_or(Ok(()), |(unfilled, first, at)| unfilled.fill(&seen, &at, first))?;
         let Some(notes) = &volume.notes else { continue };
-        let notes = Seen::new(notes).map_err(cannot("open the notes of a volume"))?;
+        let notes = AttachedMount::new(notes).map_err(cannot("open the notes of a volume"))?;
         let _locked = File::open(&*notes).and_then(|folder| folder.lock().map(|()| folder)).map_err(cannot("lock a volume"))?;
         for merge in &volume.merges {
             merge.carry_out(&seen, &notes).map_err(cannot(format!("copy the volume `{}` into its new place", merge.name)))?;
@@ -287,14 +288,14 @@ pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> 
         for open in parts {
             let Some(part) = open.part.take() else { continue };
             let writer = who.filter(|_| !open.mount.read_only);
-            let (written, place) = (part.written, Place { volume: &seen, notes: &notes, at: Path::new(&open.mount.path), writer });
+            let (written, place) = (part.written, PartMountPoint { volume: &seen, notes: &notes, at: Path::new(&open.mount.path), writer });
             let (tree, files) = part.prepare(&place).map_err(cannot(format!("bring {written} into its volume")))?;
             open.tree = Some(tree);
             held.extend(files);
         }
     }
     for (at, folder) in opened.mounts.iter_mut().filter_map(|open| Some((Path::new(&open.mount.path), open.to_fill.take()?))) {
-        let seen = Seen::new(&folder).map_err(cannot("open a folder of the node"))?;
+        let seen = AttachedMount::new(&folder).map_err(cannot("open a folder of the node"))?;
         if fs::read_dir(&*seen).is_ok_and(|mut entries| entries.next().is_none()) && folders::in_image(at).is_some() {
             copy::folder(at, &seen).map_err(cannot(format!("fill {} with the image's files", at.display())))?;
         }
@@ -303,10 +304,10 @@ pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> 
         file.write_all(&codec::encode::<Vec<HeldFiles>>(&held)).map_err(cannot("note which files are not delivered"))?;
     }
     let Some(copies) = opened.copies.take() else { return Ok(()) };
-    let copies = Seen::new(&copies).map_err(cannot("open the folder for its files"))?;
-    for open in opened.mounts.iter_mut().filter(|open| matches!(open.mount.source, Source::Layer(_))) {
+    let copies = AttachedMount::new(&copies).map_err(cannot("open the folder for its files"))?;
+    for open in opened.mounts.iter_mut().filter(|open| matches!(open.mount.source, MountOrigin::Layer(_))) {
         let Some(layer) = open.tree.take() else { continue };
-        let from = Seen::new(&layer).map_err(cannot(format!("open the files for {}", open.mount.path)))?;
+        let from = AttachedMount::new(&layer).map_err(cannot(format!("open the files for {}", open.mount.path)))?;
         let own = own_copy(&from, open.mount, &copies, who).map_err(cannot(format!("copy the files for {}", open.mount.path)))?;
         open.tree = Some(tree(&own.into())?);
     }
@@ -315,7 +316,7 @@ pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> 
 
 /// Layers are shared between containers. So a container gets a copy of its own if it may write to a file, or if its user could not read
 /// all files. The copy stays with the container's own files. Returns what is to be mounted.
-fn own_copy(from: &Path, mount: &Attached, copies: &Path, who: Option<&Who>) -> io::Result<File> {
+fn own_copy(from: &Path, mount: &PlannedMount, copies: &Path, who: Option<&ProcessUser>) -> io::Result<File> {
     let (about, to) = (fs::metadata(from)?, copies.join(copy_name(&mount.path)));
     if !mount.read_only && about.is_dir() {
         return Err(io::Error::other("the folder can only be attached with `:ro`"));
@@ -332,7 +333,7 @@ fn own_copy(from: &Path, mount: &Attached, copies: &Path, who: Option<&Who>) -> 
     File::open(if to.exists() { &to } else { from })
 }
 
-fn may_all(who: &Who, rights: u32, path: &Path) -> io::Result<bool> {
+fn may_all(who: &ProcessUser, rights: u32, path: &Path) -> io::Result<bool> {
     let about = fs::symlink_metadata(path)?;
     let may = who.may(rights | u32::from(about.is_dir()), (about.uid(), about.gid(), about.mode()));
     if may && about.is_dir() {
@@ -343,9 +344,9 @@ fn may_all(who: &Who, rights: u32, path: &Path) -> io::Result<bool> {
 
 /// Attaches an open mount. Call it after `pivot_root`.
 pub(in crate::container) fn attach(open: Open<'_>) -> Result<(), RunnerError> {
-    let Attached { path, read_only, source, .. } = open.mount;
+    let PlannedMount { path, read_only, source, .. } = open.mount;
     let Open { tree: Some(tree), hidden, .. } = open else {
-        if let Source::Node(_) = source {
+        if let MountOrigin::Node(_) = source {
             // Each daemon makes a new socket, so a mount of it would not last.
             let (link, _) = (Path::new(path), fs::remove_file(path));
             let made = link.parent().map_or(Ok(()), fs::create_dir_all);
@@ -363,7 +364,7 @@ pub(in crate::container) fn attach(open: Open<'_>) -> Result<(), RunnerError> {
     // Follow a symbolic link at the target path, as Docker does. For example, /var/run is a link in many images.
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
     let is_empty = || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
-    let covers_files = matches!(source, Source::Nfs(_)) && !is_empty();
+    let covers_files = matches!(source, MountOrigin::Nfs(_)) && !is_empty();
     move_mount(&tree, "", CWD, &**path, flags).map_err(cannot(format!("attach {path}")))?;
     if covers_files && is_empty() {
         eprintln!("disco: the NFS share at {path} is empty, and does not get the files that the image has there");

@@ -7,15 +7,15 @@
 use super::{
     cover::{PLAIN, hide},
     declared_files, devices,
-    etc_files::Texts,
+    etc_files::EtcFiles,
     mounts,
 };
 use crate::{
     container::{
-        plan::{Places, Process, Root},
-        planned_mounts::Earlier,
+        plan::{HostPaths, ProcessPlan, RootPlan},
+        planned_mounts::PreviousContainer,
         rootless,
-        users::Who,
+        users::ProcessUser,
     },
     error::{RunnerError, cannot},
 };
@@ -61,7 +61,7 @@ const HIDDEN: [&str; 12] = [
 pub(crate) const UPPER: &str = "upper";
 
 /// Builds the file system. Afterwards `/` is the image, and the container can reach no files of the node except the attached ones.
-pub(in crate::container) fn build(root: &Root, process: &Process) -> Result<(), RunnerError> {
+pub(in crate::container) fn build(root: &RootPlan, process: &ProcessPlan) -> Result<(), RunnerError> {
     let cwd = &process.cwd;
     // Otherwise the mounts that this function creates would appear on the node too.
     let follows_node = |path: &str| root.surroundings.binds_with(path, BindOption::Slave);
@@ -71,7 +71,7 @@ pub(in crate::container) fn build(root: &Root, process: &Process) -> Result<(), 
     separate("/", if is_any_slave { MountPropagationFlags::DOWNSTREAM } else { MountPropagationFlags::PRIVATE })?;
     let nodev = if root.privileged { MountFlags::empty() } else { MountFlags::NODEV };
     overlay(root, nodev)?;
-    let texts = Texts::new(root);
+    let texts = EtcFiles::new(root);
     let devices = devices::open(root)?;
     let before = root.before.as_ref().map(|before| mount_earlier(root, before)).transpose()?;
     let mut attached = mounts::open(root, before.as_ref().map(|(_, files)| files))?;
@@ -99,7 +99,7 @@ pub(in crate::container) fn build(root: &Root, process: &Process) -> Result<(), 
         move_mount(console, "", CWD, "/dev/console", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(cannot("attach /dev/console"))?;
     }
     // The user may be only in an /etc/passwd that is mounted. Then the files keep their owners.
-    let who = Who::of(process).ok();
+    let who = ProcessUser::of(process).ok();
     // Fill the volumes and write to /etc before attaching the mounts. A mount could cover the image's files, or be the node's own /etc.
     mounts::fill(&mut attached, who.as_ref())?;
     drop(before);
@@ -138,7 +138,7 @@ fn depth(path: &str) -> usize {
 }
 
 /// Mounts a folder in memory.
-fn tmpfs(root: &Root, path: &str) -> Result<(), RunnerError> {
+fn tmpfs(root: &RootPlan, path: &str) -> Result<(), RunnerError> {
     let Tmpfs { exec, suid, dev, read_only, has_mode, mut data } =
         Tmpfs::parse(root.surroundings.tmpfs.get(path).map_or("", String::as_str)).map_err(String::from)?;
     let mut flags = PLAIN;
@@ -158,8 +158,8 @@ fn console() -> io::Result<OwnedFd> {
 }
 
 /// Lays the container's own files over the layers of the image. They are still there if the task or its predecessor has run before.
-fn overlay(root: &Root, nodev: MountFlags) -> Result<(), RunnerError> {
-    let Places { task, .. } = &root.places;
+fn overlay(root: &RootPlan, nodev: MountFlags) -> Result<(), RunnerError> {
+    let HostPaths { task, .. } = &root.places;
     let (upper, work) = (format!("{task}/{UPPER}"), format!("{task}/work"));
     if !Path::new(&upper).exists() {
         // `upper` determines the mode of `/`. Make it accessible to all users, so that a program that does not run as root can enter `/`.
@@ -173,7 +173,7 @@ fn overlay(root: &Root, nodev: MountFlags) -> Result<(), RunnerError> {
 }
 
 /// Mounts the files of an ended container, read-only. Returns them, and a lock that keeps the runner from deleting them.
-fn mount_earlier(root: &Root, before: &Earlier) -> Result<(fs::File, OwnedFd), RunnerError> {
+fn mount_earlier(root: &RootPlan, before: &PreviousContainer) -> Result<(fs::File, OwnedFd), RunnerError> {
     let locked = fs::File::open(&before.folder).and_then(|folder| folder.lock_shared().map(|()| folder));
     let locked = locked.map_err(cannot("open the files of its predecessor"))?;
     stack(root, &before.layers, &format!("{}/{UPPER}", before.folder), None, "before", MountFlags::NODEV | MountFlags::RDONLY)?;
@@ -185,8 +185,8 @@ fn folder(path: &str) -> Result<OwnedFd, Errno> {
 }
 
 /// Mounts `upper` over these layers, at the folder `name` of the task. Without a `work` folder, nothing can be written.
-fn stack(root: &Root, layers: &[String], upper: &str, work: Option<&str>, name: &str, flags: MountFlags) -> Result<(), RunnerError> {
-    let Places { runner, task, .. } = &root.places;
+fn stack(root: &RootPlan, layers: &[String], upper: &str, work: Option<&str>, name: &str, flags: MountFlags) -> Result<(), RunnerError> {
+    let HostPaths { runner, task, .. } = &root.places;
     let at = format!("{task}/{name}");
     fs::create_dir_all(&at).map_err(cannot("make a folder for its files"))?;
     let lower = layers.iter().map(|name| {

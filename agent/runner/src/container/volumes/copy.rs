@@ -25,10 +25,10 @@ const ASIDE: &str = ".before-merge";
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 /// An open mount, attached at a path of its own for as long as this value lives.
-pub(in crate::container) struct Seen(PathBuf);
+pub(in crate::container) struct AttachedMount(PathBuf);
 
-impl Seen {
-    pub(in crate::container) fn new(mount: &OwnedFd) -> io::Result<Seen> {
+impl AttachedMount {
+    pub(in crate::container) fn new(mount: &OwnedFd) -> io::Result<AttachedMount> {
         let path = PathBuf::from(format!("/dev/.disco-{}", mount.as_raw_fd()));
         if File::from(mount.try_clone()?).metadata()?.is_dir() {
             fs::create_dir(&path)?
@@ -36,11 +36,11 @@ impl Seen {
             fs::write(&path, "")?
         }
         move_mount(mount, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-        Ok(Seen(path))
+        Ok(AttachedMount(path))
     }
 }
 
-impl Deref for Seen {
+impl Deref for AttachedMount {
     type Target = Path;
 
     fn deref(&self) -> &Path {
@@ -49,7 +49,7 @@ impl Deref for Seen {
 }
 
 /// A panic ends the process before the container's program runs, which must not find the mount.
-impl Drop for Seen {
+impl Drop for AttachedMount {
     fn drop(&mut self) {
         unmount(&self.0, UnmountFlags::DETACH).expect("it was attached");
         let _ = fs::remove_dir(&self.0).or_else(|_| fs::remove_file(&self.0));

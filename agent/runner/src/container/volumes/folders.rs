@@ -7,7 +7,7 @@
 //! can name other content instead. The volume has a temporary name until it is completely filled. Once a volume has its final name, it may
 //! be in use, so it is never filled again.
 
-use super::copy::{self, Seen};
+use super::copy::{self, AttachedMount};
 use crate::{
     error::{RunnerError, cannot},
     storage::{loop_volume, paths},
@@ -34,7 +34,7 @@ use std::{
 pub(crate) const NO_PROJECT: &str = "_";
 
 /// A volume that has not yet been filled or given its final name.
-pub struct Unfilled {
+pub struct UnfilledVolume {
     /// The folder of the project's volumes, or the top of the volume's own file system.
     around: OwnedFd,
     name: String,
@@ -80,7 +80,7 @@ pub(crate) fn names_of(name: &str, number: Option<u64>) -> Result<(String, Strin
 
 /// Opens the folder of a volume. A new volume has to be filled before it is used. `volumes`: see [`folder_of`]. The mounts of this
 /// process must be separate from the node's.
-pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), RunnerError> {
+pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<UnfilledVolume>), RunnerError> {
     let around = format!("{volumes}/{project}");
     let name = &stored_name(Path::new(&around), name);
     let path = Path::new(&around).join(name);
@@ -91,7 +91,7 @@ pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option
     opened.map_err(cannot(format!("open the volume `{name}` in {around}")))
 }
 
-fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<Unfilled>)> {
+fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<UnfilledVolume>)> {
     let folder = |path: &str| rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let new = format!("{around}/{}", unfinished(name));
     loop {
@@ -118,7 +118,7 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<Unfilled>)> 
             if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path())? } else { fs::remove_file(entry.path())? }
         }
         let volume = locked.try_clone()?;
-        return Ok((volume, Some(Unfilled { around: folder(around)?, name: name.to_owned(), _locked: locked })));
+        return Ok((volume, Some(UnfilledVolume { around: folder(around)?, name: name.to_owned(), _locked: locked })));
     }
 }
 
@@ -128,7 +128,7 @@ fn unfinished(name: &str) -> String {
 }
 
 /// What a new volume begins with.
-pub enum First {
+pub enum InitialContent {
     /// The image's folder, if there is one.
     Image,
     Nothing,
@@ -145,16 +145,16 @@ pub(in crate::container) fn in_image(at: &Path) -> Option<Metadata> {
     about(at).filter(|folder| about(Path::new("/")).is_some_and(|image| image.dev() == folder.dev()))
 }
 
-impl Unfilled {
+impl UnfilledVolume {
     /// Fills the volume, and then gives it its final name. `to`: the volume. `at`: where the container will have it.
-    pub fn fill(self, to: &Path, at: &Path, first: First) -> Result<(), RunnerError> {
+    pub fn fill(self, to: &Path, at: &Path, first: InitialContent) -> Result<(), RunnerError> {
         let wrong = || format!("fill the volume at {} with its first files", at.display());
         let in_image = in_image(at);
         let filled = match first {
-            First::Image if in_image.is_some() => copy::folder(at, to),
-            First::Image | First::Nothing => Ok(()),
-            First::Earlier(files) => Seen::new(&files).and_then(|files| copy::folder(&files, to)),
-            First::Packed(files) => Seen::new(&files)
+            InitialContent::Image if in_image.is_some() => copy::folder(at, to),
+            InitialContent::Image | InitialContent::Nothing => Ok(()),
+            InitialContent::Earlier(files) => AttachedMount::new(&files).and_then(|files| copy::folder(&files, to)),
+            InitialContent::Packed(files) => AttachedMount::new(&files)
                 .and_then(|files| copy::folder(&files, to))
                 .and_then(|()| in_image.map_or(Ok(()), |like| copy::give(to, None, (like.uid(), like.gid())))),
         };

@@ -16,7 +16,7 @@ use std::{
 const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 
 /// The boot of a task's last start, and the inode that each path had then.
-type Seen = (String, BTreeMap<String, u64>);
+type RecordedInodes = (String, BTreeMap<String, u64>);
 
 pub(in crate::container) struct HostFolders {
     file: PathBuf,
@@ -32,7 +32,7 @@ impl HostFolders {
         (!paths.is_empty()).then(|| HostFolders { file: folder.join("host-paths"), boot: task.boot.clone(), paths })
     }
 
-    fn last_seen(&self) -> Option<Seen> {
+    fn last_seen(&self) -> Option<RecordedInodes> {
         codec::decode(&fs::read(&self.file).ok()?).ok()
     }
 

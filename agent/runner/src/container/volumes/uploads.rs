@@ -52,11 +52,11 @@ struct Entry {
 
 /// What a file or folder holds, by relative paths. The empty path is the file or folder itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(in crate::container) struct Listing(#[n(0)] BTreeMap<ByteVec, Entry>);
+pub(in crate::container) struct FileListing(#[n(0)] BTreeMap<ByteVec, Entry>);
 
-impl Listing {
-    pub(in crate::container) fn of(top: &Path) -> io::Result<Listing> {
-        let (mut listing, mut open) = (Listing::default(), vec![PathBuf::new()]);
+impl FileListing {
+    pub(in crate::container) fn of(top: &Path) -> io::Result<FileListing> {
+        let (mut listing, mut open) = (FileListing::default(), vec![PathBuf::new()]);
         while let Some(name) = open.pop() {
             let path = join(top, &name);
             let about = fs::symlink_metadata(&path)?;
@@ -74,18 +74,18 @@ impl Listing {
     }
 
     /// Whether both have the same content, whatever its rights are.
-    pub(in crate::container) fn is_like(&self, other: &Listing) -> bool {
+    pub(in crate::container) fn is_like(&self, other: &FileListing) -> bool {
         self.0.len() == other.0.len() && self.0.keys().all(|name| self.content(name) == other.content(name))
     }
 
     /// The listing of a file or folder inside this one.
-    pub(in crate::container) fn part(&self, below: &Path) -> Listing {
+    pub(in crate::container) fn part(&self, below: &Path) -> FileListing {
         let inside = |(name, entry): (&ByteVec, &Entry)| Some((key(path_of(name).strip_prefix(below).ok()?), entry.clone()));
-        Listing(self.0.iter().filter_map(inside).collect())
+        FileListing(self.0.iter().filter_map(inside).collect())
     }
 
     /// Puts the entries of `part` at `below`, in place of those with the same paths.
-    pub(in crate::container) fn add(&mut self, below: &Path, part: Listing) {
+    pub(in crate::container) fn add(&mut self, below: &Path, part: FileListing) {
         self.0.extend(part.0.into_iter().map(|(name, entry)| (key(&join(below, path_of(&name))), entry)));
     }
 
@@ -101,21 +101,21 @@ impl Listing {
 }
 
 /// One delivery. `from` holds the files of `new`.
-pub(crate) struct Delivery<'a> {
+pub(crate) struct UploadDelivery<'a> {
     pub from: &'a Path,
     pub to: &'a Path,
-    pub last: &'a Listing,
-    pub new: &'a Listing,
+    pub last: &'a FileListing,
+    pub new: &'a FileListing,
 }
 
-impl Delivery<'_> {
+impl UploadDelivery<'_> {
     /// The paths whose content the user has changed, each folder before what it holds.
     fn changed(&self) -> BTreeSet<&ByteVec> {
         self.last.0.keys().chain(self.new.0.keys()).filter(|name| self.last.content(name) != self.new.content(name)).collect()
     }
 
     /// Adds to `last` what the marks in the volume tell about the new files: the user has not changed one, or the service has not.
-    pub(crate) fn recognize(&self, last: &mut Listing) -> io::Result<()> {
+    pub(crate) fn recognize(&self, last: &mut FileListing) -> io::Result<()> {
         for (name, entry) in &self.new.0 {
             let Some(folder) = path_of(name).parent() else { continue };
             let mut marks = [0; 4096];
@@ -128,7 +128,7 @@ impl Delivery<'_> {
     }
 
     /// This delivery was interrupted. Notes in `last` those of its changes that have arrived, so that they do not pass for the service's.
-    pub(crate) fn note_arrived(&self, last: &mut Listing) -> io::Result<()> {
+    pub(crate) fn note_arrived(&self, last: &mut FileListing) -> io::Result<()> {
         for name in self.changed() {
             if self.now(path_of(name))?.as_ref() == self.new.content(name) {
                 last.0.remove(name);
@@ -180,7 +180,7 @@ impl Delivery<'_> {
     }
 
     fn has_other_files(&self, folder: &Path) -> io::Result<bool> {
-        let there = Listing::of(&join(self.to, folder))?;
+        let there = FileListing::of(&join(self.to, folder))?;
         Ok(there.0.keys().any(|name| !self.last.0.contains_key(&key(&join(folder, path_of(name))))))
     }
 
@@ -326,15 +326,15 @@ mod tests {
         let [from, to] = ["from", "to"].map(|name| top.path().join(name));
         let [begun, old] = ["a=2 b=2 new=1", "a=1 b=1 gone=1"].map(|files| {
             folder(&from, files);
-            Listing::of(&from).unwrap()
+            FileListing::of(&from).unwrap()
         });
         folder(&to, "a=2 b=1 new=1");
         let mut last = old.clone();
-        Delivery { from: &from, to: &to, last: &old, new: &begun }.note_arrived(&mut last).unwrap();
-        let back = Delivery { from: &from, to: &to, last: &last, new: &old };
+        UploadDelivery { from: &from, to: &to, last: &old, new: &begun }.note_arrived(&mut last).unwrap();
+        let back = UploadDelivery { from: &from, to: &to, last: &last, new: &old };
         assert!(back.losses().unwrap().is_empty());
         back.carry_out().unwrap();
-        assert_eq!(Listing::of(&to).unwrap(), old);
+        assert_eq!(FileListing::of(&to).unwrap(), old);
     }
 
     #[test]
@@ -359,16 +359,16 @@ mod tests {
             let [from, to] = ["from", "to"].map(|name| top.path().join(name));
             let listing = |files| {
                 folder(&from, files);
-                Listing::of(&from).unwrap()
+                FileListing::of(&from).unwrap()
             };
             let (expected, before, wanted) = (listing(after), listing(last), listing(new));
             folder(&to, volume);
-            let delivery = Delivery { from: &from, to: &to, last: &before, new: &wanted };
+            let delivery = UploadDelivery { from: &from, to: &to, last: &before, new: &wanted };
             let losses: Vec<_> = delivery.losses().unwrap().iter().map(|path| path.display().to_string()).collect();
             assert_eq!(losses.join(" "), lost, "{last} | {volume} | {new}");
             for _ in 0..2 {
                 delivery.carry_out().unwrap();
-                assert_eq!(Listing::of(&to).unwrap(), expected, "{last} | {volume} | {new}");
+                assert_eq!(FileListing::of(&to).unwrap(), expected, "{last} | {volume} | {new}");
             }
         }
     }

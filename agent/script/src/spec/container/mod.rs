@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{
-    build::Build,
+    build::BuildSpec,
     fields::{Fields, boolean, cut, inside, integer, map, one_of, plain_path, shown, text, texts},
     resources::size,
 };
@@ -17,8 +17,8 @@ use disco_model::{
     base::limits::{MOUNTS_MAX, VOLUMES_PER_SERVICE_MAX},
     network::network_options::NetworkOptions,
     services::{
-        container::{ContainerSpec, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, VolumesFrom},
-        container_options::{BindOption, Surroundings},
+        container::{ContainerSpec, Image, ImageVolumes, LocalFiles, Mount, MountContent, MountSource, VolumesFrom},
+        container_options::{BindOption, ContainerOptions},
         service::{Replicas, ServiceSpec, is_new_name},
     },
 };
@@ -112,7 +112,7 @@ const CAPABILITIES: &[&str] = &[
 ];
 
 pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    let name = match (fields.read("image", image)?, fields.read("build", |_, value| Ok(Build::read(value)?.0))?) {
+    let name = match (fields.read("image", image)?, fields.read("build", |_, value| Ok(BuildSpec::read(value)?.0))?) {
         (Some(_), Some(_)) => return Err("`build` makes the image, so leave out `image`".into()),
         (Some(name), None) | (None, Some(name)) => name,
         (None, None) => {
@@ -147,11 +147,11 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
     let binds: BTreeMap<_, _> =
         mounts.into_iter().filter(|(_, options)| !options.is_empty()).map(|(mount, options)| (mount.path, options)).collect();
     let device_paths: BTreeMap<_, _> = devices.into_iter().filter(|(device, path)| device != path).collect();
-    let around = Surroundings {
+    let around = ContainerOptions {
         network: (network != NetworkOptions::default()).then_some(network),
         binds: (!binds.is_empty()).then_some(binds),
         device_paths: (!device_paths.is_empty()).then_some(device_paths),
-        ..Surroundings::default()
+        ..ContainerOptions::default()
     };
     options::read(fields, around, &mut container)?;
     check_volumes(&container, spec)?;
@@ -231,7 +231,7 @@ fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
         }
     };
     // Only a volume is ever filled from the image.
-    let filling = (options.contains(&"nocopy") && matches!(source, MountSource::Volume(_))).then_some(Filling::Nothing);
+    let filling = (options.contains(&"nocopy") && matches!(source, MountSource::Volume(_))).then_some(MountContent::Nothing);
     let binds: Vec<BindOption> = BindOption::ALL.into_iter().filter(|one| options.contains(&one.as_str())).collect();
     if let (MountSource::Volume(_), Some(option)) = (&source, binds.first()) {
         return Err(format!("`{at}`: `{}` is for a folder, not for a volume", option.as_str()));

@@ -10,15 +10,15 @@ use disco_model::{
     projects::key_socket::KeyAccess,
     services::{
         container::ContainerSpec,
-        container_options::{FileRights, Hook, LIMITS, Limit, OPEN_FILES_MAX, Surroundings, Tmpfs, check_sysctl},
+        container_options::{ContainerOptions, FilePermissions, LIMITS, LifecycleHook, OPEN_FILES_MAX, Tmpfs, Ulimit, check_sysctl},
     },
 };
 
 /// `around`: what other fields have set.
-pub(in crate::spec) fn read(fields: &Fields, around: Surroundings, container: &mut ContainerSpec) -> Result<(), String> {
+pub(in crate::spec) fn read(fields: &Fields, around: ContainerOptions, container: &mut ContainerSpec) -> Result<(), String> {
     let flag = |name| Ok::<_, String>(fields.read(name, boolean)?.unwrap_or(false));
     let keys = fields.read("keys", |at, value| one_of(at, value, &["read", "write"]))?;
-    let mut around = Surroundings {
+    let mut around = ContainerOptions {
         compose: flag("compose")?,
         tty: flag("tty")?,
         keys: keys.map(|word| if word == "read" { KeyAccess::Read } else { KeyAccess::Write }),
@@ -65,16 +65,16 @@ pub(in crate::spec) fn read(fields: &Fields, around: Surroundings, container: &m
         };
         container.files.insert(path, content(&at, value)?);
     }
-    container.surroundings = (around != Surroundings::default()).then(|| around.into());
+    container.surroundings = (around != ContainerOptions::default()).then(|| around.into());
     Ok(())
 }
 
-fn hooks(at: &str, value: &Value) -> Result<Vec<Hook>, String> {
+fn hooks(at: &str, value: &Value) -> Result<Vec<LifecycleHook>, String> {
     let form = || format!("`{at}` must be a list like [{{ command: [\"chown\", \"app\", \"/data\"], user: \"root\" }}]");
     let hook = |(index, item): (usize, &Value)| {
         let fields = Fields::of(item, &format!("{at}[{index}]."), &["command", "user"], &[])?;
         let command = fields.read("command", texts)?.filter(|command| !command.is_empty()).ok_or_else(form)?;
-        Ok(Hook { command, user: fields.read("user", word)? })
+        Ok(LifecycleHook { command, user: fields.read("user", word)? })
     };
     value.as_array().ok_or_else(form)?.iter().enumerate().map(hook).collect()
 }
@@ -101,7 +101,7 @@ fn words(at: &str, value: &Value) -> Result<Vec<String>, String> {
 }
 
 /// A number, `"unlimited"`, or `{ soft, hard }` with one of these each.
-fn limit(at: &str, value: &Value) -> Result<Limit, String> {
+fn limit(at: &str, value: &Value) -> Result<Ulimit, String> {
     let one = |at: &str, value: &Value| match value.as_str() {
         Some("unlimited") => Ok(None),
         _ => integer(at, value, 0, u64::MAX)
@@ -109,23 +109,23 @@ fn limit(at: &str, value: &Value) -> Result<Limit, String> {
             .map_err(|_| format!("`{at}` must be a whole number or \"unlimited\", not {}", shown(value))),
     };
     if !value.is_object() {
-        return one(at, value).map(|both| Limit { soft: both, hard: both });
+        return one(at, value).map(|both| Ulimit { soft: both, hard: both });
     }
     let both = Fields::of(value, &format!("{at}."), &["soft", "hard"], &[])?;
     match (both.read("soft", one)?, both.read("hard", one)?) {
-        (Some(soft), Some(hard)) if soft.unwrap_or(u64::MAX) <= hard.unwrap_or(u64::MAX) => Ok(Limit { soft, hard }),
+        (Some(soft), Some(hard)) if soft.unwrap_or(u64::MAX) <= hard.unwrap_or(u64::MAX) => Ok(Ulimit { soft, hard }),
         _ => Err(format!("`{at}` needs `soft` and `hard`, and `soft` is at most `hard`")),
     }
 }
 
-fn rights(at: &str, value: &Value) -> Result<FileRights, String> {
+fn rights(at: &str, value: &Value) -> Result<FilePermissions, String> {
     let fields = Fields::of(value, &format!("{at}."), &["content", "uid", "gid", "mode", "adapt"], &[])?;
-    let (id, usual) = (|at: &str, value: &Value| integer(at, value, 0, u32::MAX - 1), FileRights::default());
+    let (id, usual) = (|at: &str, value: &Value| integer(at, value, 0, u32::MAX - 1), FilePermissions::default());
     let mode = |at: &str, value: &Value| {
         let mode = value.as_str().and_then(|text| u32::from_str_radix(text, 8).ok()).filter(|mode| *mode <= 0o777);
         mode.ok_or_else(|| format!("`{at}` must be a string of octal digits like \"600\", not {}", shown(value)))
     };
-    Ok(FileRights {
+    Ok(FilePermissions {
         uid: fields.read("uid", id)?.unwrap_or(usual.uid),
         gid: fields.read("gid", id)?.unwrap_or(usual.gid),
         mode: fields.read("mode", mode)?.unwrap_or(usual.mode),

@@ -8,7 +8,7 @@ use crate::spec::fields::{Fields, cut, map, text, texts};
 use disco_model::{
     base::limits::{ADDRESS_BYTES_MAX, LINKS_PER_SERVICE_MAX},
     network::link::is_link_name,
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
         docker::{DockerTarget, is_container_name},
         service::{Replicas, ServiceSpec, is_name},
@@ -66,7 +66,7 @@ fn links(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
 /// Whether this is like `db`, `blog/db` or `/db`.
 pub(in crate::spec) fn is_in_project(name: &str, is_short: fn(&str) -> bool) -> bool {
     match name.split_once('/') {
-        Some((project, short)) => Project::parse(project).is_some() && is_short(short),
+        Some((project, short)) => ProjectName::parse(project).is_some() && is_short(short),
         None => is_short(name),
     }
 }

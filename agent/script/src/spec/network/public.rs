@@ -11,7 +11,7 @@ use crate::spec::fields::{Fields, cut, shown, text};
 use disco_model::{
     base::limits::PUBLIC_NAMES_MAX,
     network::{
-        public::{Public, PublicName, PublicRoute, is_wildcard},
+        public::{PublicName, PublicRoute, PublicSpec, is_wildcard},
         route_options::RouteOptions,
     },
     services::service::ServiceSpec,
@@ -30,7 +30,7 @@ pub(in crate::spec) fn read(service: &str, fields: &Fields, spec: &mut ServiceSp
     Ok(())
 }
 
-fn public(service: &str, at: &str, value: &Value) -> Result<Public, String> {
+fn public(service: &str, at: &str, value: &Value) -> Result<PublicSpec, String> {
     let public = match value {
         Value::Bool(true) | Value::String(_) | Value::Array(_) => with_aliases(at, value, PublicRoute::default())?,
         Value::Object(_) => with_options(service, at, value)?,
@@ -48,31 +48,31 @@ fn public(service: &str, at: &str, value: &Value) -> Result<Public, String> {
     }
 }
 
-fn with_options(service: &str, at: &str, value: &Value) -> Result<Public, String> {
+fn with_options(service: &str, at: &str, value: &Value) -> Result<PublicSpec, String> {
     let fields = Fields::of(value, &format!("{at}."), &[&["names", "routes", "certificate"], OF_ANSWERS, OF_ALL].concat(), &[])?;
     let defaults = route_options::read(service, &fields, PublicRoute::default())?;
     let public = match (fields.get("names"), fields.get("routes")) {
         (Some(names), None) => with_aliases(&format!("{at}.names"), names, defaults)?,
-        (None, Some(list)) => Public::of_routes(routes(service, &format!("{at}.routes"), list, &defaults)?),
+        (None, Some(list)) => PublicSpec::of_routes(routes(service, &format!("{at}.routes"), list, &defaults)?),
         (None, None) => return Err(format!("`{at}.names` is missing: a list like [\"example.org\"]; or use `routes`")),
         (Some(_), Some(_)) => return Err(format!("`{at}` has both `names` and `routes`: move the names into `routes`")),
     };
     let certificate = |at: &str, value: &Value| secret(at, value, "a secret with a certificate and its key as PEM, like secret(\"site\")");
-    Ok(Public { certificate: fields.read("certificate", certificate)?, ..public })
+    Ok(PublicSpec { certificate: fields.read("certificate", certificate)?, ..public })
 }
 
 /// The first name answers, and the others redirect to it.
-fn with_aliases(at: &str, value: &Value, main: PublicRoute) -> Result<Public, String> {
+fn with_aliases(at: &str, value: &Value, main: PublicRoute) -> Result<PublicSpec, String> {
     let mut names = names(at, value)?;
     if names.len() > 1 && is_wildcard(&names[0].host) {
         return Err(format!("`{at}` cannot begin with {}: the other names redirect to the first one; use `routes`", names[0]));
     }
     // What earlier releases can express keeps its stored form.
     if main.port.is_none() && main.options == RouteOptions::default() {
-        return Ok(Public { names, password: main.password, timeout_ms: main.timeout_ms, ..Public::default() });
+        return Ok(PublicSpec { names, password: main.password, timeout_ms: main.timeout_ms, ..PublicSpec::default() });
     }
     let aliases = PublicRoute { names: names.split_off(1), ..redirect(names[0].clone(), main.options.clone()) };
-    Ok(Public::of_routes([PublicRoute { names, ..main }, aliases].into_iter().filter(|route| !route.names.is_empty()).collect()))
+    Ok(PublicSpec::of_routes([PublicRoute { names, ..main }, aliases].into_iter().filter(|route| !route.names.is_empty()).collect()))
 }
 
 fn redirect(to: PublicName, RouteOptions { response_headers, allow, deny, .. }: RouteOptions) -> PublicRoute {
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn read_public(value: Value) -> Result<Public, String> {
+    fn read_public(value: Value) -> Result<PublicSpec, String> {
         public("web", "public", &value)
     }
 

@@ -4,9 +4,9 @@
 use crate::drivers::api::{Api, signing_error};
 use disco_model::{
     base::codec,
-    cluster::admin::{Issuer, Scope},
-    projects::permissions::Rights,
-    query::{Answer, Principal, Query, Request as Ask, View},
+    cluster::admin::{AdminScope, CertificateRequester},
+    projects::permissions::Permissions,
+    query::{Answer, Principal, Query, QueryResult, Request as Ask},
 };
 use disco_os::wall_clock::wall_ms;
 use proto::{
@@ -40,20 +40,20 @@ impl Api {
         }
         // Only a finished upgrade ensures that every manager enforces rights. Until then, a deploy certificate is one of the earlier
         // release, and `disco` says so.
-        let has_rights = self.kinds_allowed().await? >= Scope::KIND;
+        let has_rights = self.kinds_allowed().await? >= AdminScope::KIND;
         let unfinished = || refuse("too_old", "finish the upgrade first with `disco upgrade --finish`");
         let (name, stamp_ms) = match self.authorizer.admins() {
-            _ if scope == Scope::Read && !has_rights => return Err(unfinished()),
+            _ if scope == AdminScope::Read && !has_rights => return Err(unfinished()),
             Some(_) => self.list_admin(asked, key.clone(), by, has_rights.then_some(&scope)).await?,
-            None if scope != Scope::Admin => return Err(unfinished()),
+            None if scope != AdminScope::Admin => return Err(unfinished()),
             // While some members run an earlier release, the cluster keeps no list, because those members cannot read the list's log
             // entries.
             None => (String::new(), wall_ms()),
         };
         let signed = match scope {
-            Scope::Admin => self.trust.sign_admin(&key, stamp_ms),
-            Scope::Deploy(project, rights) => self.trust.sign_deploy(&key, &project, has_rights.then_some(rights), stamp_ms),
-            Scope::Read => self.trust.sign_reader(&key, stamp_ms),
+            AdminScope::Admin => self.trust.sign_admin(&key, stamp_ms),
+            AdminScope::Deploy(project, rights) => self.trust.sign_deploy(&key, &project, has_rights.then_some(rights), stamp_ms),
+            AdminScope::Read => self.trust.sign_reader(&key, stamp_ms),
         };
         Ok((name, signed.map_err(signing_error)?))
     }
@@ -61,7 +61,7 @@ impl Api {
     /// As far as this node knows. The number never falls.
     async fn kinds_allowed(&self) -> Result<u32, Status> {
         match self.replica.ask(Principal::Admin, Ask::Read { stale: true, query: Query::Member }).await {
-            Answer::Read { view: View::Member(member), .. } => Ok(member.kinds_allowed),
+            Answer::Read { view: QueryResult::Member(member), .. } => Ok(member.kinds_allowed),
             other => Err(into_status(other)),
         }
     }
@@ -70,8 +70,8 @@ impl Api {
         &self,
         asked: v1::IssueAdminRequest,
         key: Vec<u8>,
-        by: Issuer,
-        scope: Option<&Scope>,
+        by: CertificateRequester,
+        scope: Option<&AdminScope>,
     ) -> Result<(String, u64), Status> {
         // Older clients send no request id: choose a random one.
         let client = if asked.client == 0 { u64::from_be_bytes(disco_pki::random_bytes()) } else { asked.client };
@@ -101,13 +101,13 @@ impl Api {
     }
 }
 
-fn scope_of(asked: &v1::IssueAdminRequest) -> Result<Scope, Status> {
+fn scope_of(asked: &v1::IssueAdminRequest) -> Result<AdminScope, Status> {
     match (&asked.deploy, asked.read, asked.allow.as_str()) {
-        (None, false, "") => Ok(Scope::Admin),
-        (None, true, "") => Ok(Scope::Read),
+        (None, false, "") => Ok(AdminScope::Admin),
+        (None, true, "") => Ok(AdminScope::Read),
         (Some(project), false, allow) => {
-            let rights = Rights::parse(allow).ok_or_else(|| refuse("invalid", format!("`allow` cannot be `{allow}`")))?;
-            Ok(Scope::Deploy(projects::named(project)?, rights))
+            let rights = Permissions::parse(allow).ok_or_else(|| refuse("invalid", format!("`allow` cannot be `{allow}`")))?;
+            Ok(AdminScope::Deploy(projects::named(project)?, rights))
         }
         _ => Err(refuse("invalid", "`allow` needs `deploy`, and `read` excludes both")),
     }

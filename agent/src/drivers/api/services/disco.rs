@@ -3,12 +3,12 @@
 
 use crate::drivers::api::{
     Api,
-    activity::Work,
+    activity::ActivityKind,
     backup, image_lookup, machine, push, split_caller,
     tasks::{exec, logs, tunnel, usage},
     volumes, watch,
 };
-use disco_model::query::{Answer, Principal, Query, Request as Ask, View};
+use disco_model::query::{Answer, Principal, Query, QueryResult, Request as Ask};
 use futures_lite::Stream;
 use proto::{
     v1::{self, disco_server::Disco, forward_reply::Reply, forward_request::Request as Wire},
@@ -27,7 +27,7 @@ pub(crate) struct DiscoService(pub Arc<Api>);
 impl Disco for DiscoService {
     async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteReply>, Status> {
         let principal = self.0.authorizer.admin_manager_or_deployer(&request, "change the cluster")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         let sender = self.0.authorizer.key_of_person(&request);
         let mut write = request.into_inner();
         if let Some(v1::write_request::Op::Project(v1::ProjectWrite { change: Some(v1::project_write::Change::Apply(apply)), .. })) =
@@ -47,7 +47,7 @@ impl Disco for DiscoService {
         // The task of a deploy asks every second, which would keep the node from ever giving back memory.
         let is_routine = |read: &v1::ProjectRead| matches!(read.query, Some(v1::project_read::Query::Deploy(_)));
         if !matches!(&request.get_ref().query, Some(v1::read_request::Query::Project(read)) if is_routine(read)) {
-            self.0.activity.note(Work::Asked);
+            self.0.activity.note(ActivityKind::Asked);
         }
         match self.0.settle(principal, Wire::Read(request.into_inner())).await? {
             Reply::Read(reply) => Ok(Response::new(reply)),
@@ -71,7 +71,7 @@ impl Disco for DiscoService {
 
     async fn plan(&self, request: Request<v1::PlanRequest>) -> Result<Response<v1::PlanReply>, Status> {
         let principal = self.0.authorizer.admin_manager_or_deployer(&request, "plan changes")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         match self.0.settle(principal, Wire::Plan(request.into_inner())).await? {
             Reply::Plan(reply) => Ok(Response::new(reply)),
             _ => Err(wrong_reply()),
@@ -80,7 +80,7 @@ impl Disco for DiscoService {
 
     async fn eval(&self, request: Request<v1::EvalRequest>) -> Result<Response<v1::EvalReply>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "evaluate expressions")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         match self.0.settle(principal, Wire::Eval(request.into_inner())).await? {
             Reply::Eval(reply) => Ok(Response::new(reply)),
             _ => Err(wrong_reply()),
@@ -101,13 +101,13 @@ impl Disco for DiscoService {
 
     async fn backup(&self, request: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         self.0.authorizer.admin_or_manager(&request, "make a backup of the cluster")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         backup::make(&self.0, request.into_inner().index).await.map(Response::new)
     }
 
     async fn restore(&self, request: Request<tonic::Streaming<v1::BackupPiece>>) -> Result<Response<v1::Done>, Status> {
         self.0.authorizer.admin_or_manager(&request, "restore a backup")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         backup::restore(&self.0, request.into_inner()).await.map(Response::new)
     }
 
@@ -115,7 +115,7 @@ impl Disco for DiscoService {
 
     async fn logs(&self, request: Request<v1::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let principal = self.0.authorizer.reader_of_logs(&request, &request.get_ref().service)?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         let (api, (caller, wanted)) = (self.0.clone(), split_caller(request));
         let service = wanted.service.clone();
         let allowed = move || api.authorizer.reader_of_logs(&caller, &service).map(drop);
@@ -134,19 +134,19 @@ impl Disco for DiscoService {
 
     async fn machine(&self, request: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
         self.0.authorizer.admin_manager_or_reader(&request, "see a machine's addresses and containers")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         machine::anywhere(&self.0, request.into_inner()).await.map(Response::new)
     }
 
     async fn usage(&self, request: Request<v1::Done>) -> Result<Response<v1::UsageReply>, Status> {
         self.0.authorizer.admin_manager_or_reader(&request, "see what nodes and tasks use")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         usage::everywhere(&self.0).await.map(Response::new)
     }
 
     async fn newest_image(&self, request: Request<v1::ServiceName>) -> Result<Response<v1::NewestImageReply>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "look for newer images")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         image_lookup::newest_image(&self.0, principal, &request.into_inner().name).await.map(Response::new)
     }
 
@@ -154,37 +154,37 @@ impl Disco for DiscoService {
 
     async fn push_image(&self, request: Request<tonic::Streaming<v1::ImagePiece>>) -> Result<Response<Self::PushImageStream>, Status> {
         let principal = self.0.authorizer.admin_manager_or_deployer(&request, "push images")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         let (api, (caller, pieces)) = (self.0.clone(), split_caller(request));
         let allowed = move || api.authorizer.admin_manager_or_deployer(&caller, "push images").map(drop);
         Ok(Response::new(logs::while_allowed(push::push(&self.0, principal, pieces).await?, allowed)))
     }
 
-    type VolumeStream = volumes::Outputs;
+    type VolumeStream = volumes::VolumeReplies;
 
     async fn volume(&self, request: Request<tonic::Streaming<v1::VolumeInput>>) -> Result<Response<Self::VolumeStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "see and fill volumes")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         let (api, (caller, input)) = (self.0.clone(), split_caller(request));
         let allowed = move || api.authorizer.admin_or_manager(&caller, "see and fill volumes").map(drop);
         Ok(Response::new(logs::while_allowed(volumes::anywhere(&self.0, principal, input).await?, allowed)))
     }
 
-    type ExecStream = exec::Outputs;
+    type ExecStream = exec::ExecReplies;
 
     async fn exec(&self, request: Request<tonic::Streaming<v1::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "run programs in tasks")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         let (api, (caller, input)) = (self.0.clone(), split_caller(request));
         let allowed = move || api.authorizer.admin_or_manager(&caller, "run programs in tasks").map(drop);
         Ok(Response::new(logs::while_allowed(exec::anywhere(&self.0, principal, input).await?, allowed)))
     }
 
-    type TunnelStream = tunnel::Pieces;
+    type TunnelStream = tunnel::TunnelStream;
 
     async fn tunnel(&self, request: Request<tonic::Streaming<v1::TunnelPiece>>) -> Result<Response<Self::TunnelStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "connect to tasks")?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         let (api, (caller, input)) = (self.0.clone(), split_caller(request));
         let allowed = move || api.authorizer.admin_or_manager(&caller, "connect to tasks").map(drop);
         Ok(Response::new(logs::while_allowed(tunnel::anywhere(&self.0, principal, input).await?, allowed)))
@@ -196,7 +196,7 @@ impl Disco for DiscoService {
         let authorities = known.into_iter().map(|ca| ca.0).collect();
         let mut reply = v1::IssueAdminReply { certificate, ca: self.0.trust.ca(), authorities, name, ..Default::default() };
         let status = Ask::Read { stale: true, query: Query::Facts };
-        if let Answer::Read { view: View::Status(view), .. } = self.0.replica.ask(Principal::Admin, status).await {
+        if let Answer::Read { view: QueryResult::Status(view), .. } = self.0.replica.ask(Principal::Admin, status).await {
             reply.cluster_id = view.cluster.to_string();
             reply.cluster = view.cluster_name;
             let managers = view.nodes.into_iter().filter(|node| node.member.is_some());

@@ -8,17 +8,17 @@
 
 use crate::drivers::api::{
     Api,
-    activity::Work,
+    activity::ActivityKind,
     signing_error,
     throttle::{REFUSAL_DELAY, source_of},
 };
 use disco_model::{
     base::limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
-    cluster::token::{ShownToken, TokenKey},
-    command::Joiner,
-    query::{Admission, Answer, Principal, Request as Ask},
+    cluster::token::{PresentedToken, TokenKey},
+    command::JoiningNode,
+    query::{Answer, JoinAdmission, Principal, Request as Ask},
 };
-use disco_pki::{Purpose, TokenProof};
+use disco_pki::{SignaturePurpose, TokenProof};
 use proto::{
     Caller, CallerStatusHandle, Message as _,
     v1::{self, forward_reply::Reply, forward_request::Request as Wire, join_server::Join},
@@ -57,7 +57,7 @@ impl Join for JoinService {
             false if !self.0.throttle.may_guess(Instant::now()) => return Err(too_many()),
             false => Some(self.0.throttle.refusals.try_acquire().ok_or_else(too_many)?),
         };
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         let wire = Wire::Join(v1::JoinForward { request: Some(request), session });
         match self.0.settle(Principal::Joiner, wire).await {
             Ok(Reply::Join(reply)) => Ok(Response::new(reply)),
@@ -104,7 +104,7 @@ impl Api {
             return Err(refuse("invalid", format!("the length of `{field}` is {size}, but the limit is {bound}")));
         }
         let public_key = disco_pki::check_csr(&request.csr).map_err(signing_error)?;
-        let node = Joiner {
+        let node = JoiningNode {
             id: disco_pki::node_of(&public_key),
             name: request.name,
             address: request.address,
@@ -119,12 +119,12 @@ impl Api {
     }
 
     /// Verifies the signature. Returns the token that was used for signing, and the decoded request.
-    fn check_signed(&self, signed: v1::SignedJoin, session: &[u8]) -> Result<(ShownToken, v1::JoinRequest), Status> {
+    fn check_signed(&self, signed: v1::SignedJoin, session: &[u8]) -> Result<(PresentedToken, v1::JoinRequest), Status> {
         let invalid = |why: &str| refuse("invalid", why);
         let session = session.try_into().map_err(|_| invalid("a signed join request must come over TCP, not over a Unix socket"))?;
         let v1::TokenProof { key, signature, launch } = signed.proof.ok_or_else(|| invalid("`proof` is missing"))?;
-        let proof = TokenProof { shown: ShownToken { key: TokenKey(key), launch, sent: false }, signature };
-        let purpose = Purpose::Join { session: &session, request: &signed.request };
+        let proof = TokenProof { shown: PresentedToken { key: TokenKey(key), launch, sent: false }, signature };
+        let purpose = SignaturePurpose::Join { session: &session, request: &signed.request };
         // A wrong signature might just mean that the client signed the request for an earlier connection that has since broken. So answer
         // `stale`, which lets the client try again.
         let token = proof
@@ -135,7 +135,7 @@ impl Api {
     }
 
     /// Builds the reply, with a new certificate, for a node that the replicated state has admitted.
-    pub(crate) fn certify(&self, admission: Admission) -> Result<v1::JoinReply, Status> {
+    pub(crate) fn certify(&self, admission: JoinAdmission) -> Result<v1::JoinReply, Status> {
         let certificate = self.trust.certify(&admission).map_err(signing_error)?;
         Ok(v1::JoinReply {
             node: admission.node.to_string(),

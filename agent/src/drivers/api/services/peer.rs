@@ -7,7 +7,7 @@
 
 use crate::drivers::api::{
     Api,
-    activity::Work,
+    activity::ActivityKind,
     images, machine, signing_error,
     tasks::{exec, logs, tunnel, usage},
     volumes,
@@ -18,10 +18,10 @@ use disco_model::{
         ids::{MemberId, NodeId},
         limits::{RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
     },
-    cluster::authority::Authorities,
-    io::{Clocks, Input, Keyring},
+    cluster::authority::TrustedCas,
+    io::{ClockReadings, Input, Keyring},
     query::{Answer, Principal, Request as Ask},
-    services::task::Orders,
+    services::task::NodeOrders,
 };
 use futures_lite::{StreamExt, future::or};
 use proto::{
@@ -53,7 +53,7 @@ impl Peer for PeerService {
             }
             let to = member(batch.to_member)?;
             let state = from_proto::records("state", &batch.state)?;
-            let clocks = Clocks {
+            let clocks = ClockReadings {
                 wall_ms: batch.wall_ms,
                 cluster_ms: batch.cluster_ms,
                 disk_slowest_ms: batch.disk_slowest_ms,
@@ -87,7 +87,7 @@ impl Peer for PeerService {
             return Err(refusal::refuse("invalid", format!("the snapshot ended after {} of {total} bytes", data.len())));
         }
         self.send_peer_message(Input::Snapshot { from, to, message: head.message, data }).await?;
-        self.0.activity.note(Work::Asked);
+        self.0.activity.note(ActivityKind::Asked);
         Ok(Response::new(Done {}))
     }
 
@@ -182,7 +182,7 @@ impl Peer for PeerService {
         usage::here(&self.0).await.map(Response::new)
     }
 
-    type NodeVolumeStream = volumes::Outputs;
+    type NodeVolumeStream = volumes::VolumeReplies;
 
     async fn node_volume(&self, request: Request<Streaming<v1::VolumeInput>>) -> Result<Response<Self::NodeVolumeStream>, Status> {
         self.0.authorizer.manager(&request, "see and fill volumes")?;
@@ -191,7 +191,7 @@ impl Peer for PeerService {
         Ok(Response::new(logs::while_allowed(volumes::here(&self.0, input).await?, allowed)))
     }
 
-    type TaskExecStream = exec::Outputs;
+    type TaskExecStream = exec::ExecReplies;
 
     async fn task_exec(&self, request: Request<Streaming<v1::ExecInput>>) -> Result<Response<Self::TaskExecStream>, Status> {
         self.0.authorizer.manager(&request, "run programs in tasks")?;
@@ -200,7 +200,7 @@ impl Peer for PeerService {
         Ok(Response::new(logs::while_allowed(exec::here(&self.0, input).await?, allowed)))
     }
 
-    type TaskTunnelStream = tunnel::Pieces;
+    type TaskTunnelStream = tunnel::TunnelStream;
 
     async fn task_tunnel(&self, request: Request<Streaming<v1::TunnelPiece>>) -> Result<Response<Self::TaskTunnelStream>, Status> {
         self.0.authorizer.manager(&request, "connect to tasks")?;
@@ -308,7 +308,7 @@ struct Caller {
 /// Builds the answer to a report when this node is not the leader. The answer names the leader, so that the reporting node sends its next
 /// report there.
 fn ask_leader(leader: NodeId, address: String) -> Response<v1::ReportReply> {
-    Response::new(to_proto::report_reply(leader, address, vec![], vec![], &Orders::default(), &Authorities::default(), None))
+    Response::new(to_proto::report_reply(leader, address, vec![], vec![], &NodeOrders::default(), &TrustedCas::default(), None))
 }
 
 fn split_caller<T>(request: Request<Streaming<T>>) -> (Caller, Streaming<T>) {

@@ -10,7 +10,7 @@ use disco_model::{
         runner::{ExecInput, ExecOrder, ExecOutput, TerminalSize},
         service::single_of,
         sleep::ASLEEP,
-        task::{Exit, TaskNumber},
+        task::{ProcessExit, TaskNumber},
     },
 };
 use futures_lite::{Stream, StreamExt, stream};
@@ -24,15 +24,15 @@ use proto::{
 use std::{io::ErrorKind, sync::Arc};
 use tonic::{Code, Status, Streaming};
 
-pub(crate) type Outputs = Replies<v1::ExecOutput>;
+pub(crate) type ExecReplies = Replies<v1::ExecOutput>;
 
 /// Serves a user's request. The task can be on any node.
 ///
 /// # Errors
 /// No such task is running, its node cannot be reached, or the program cannot run.
-pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
+pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::ExecInput>) -> Result<ExecReplies, Status> {
     let (start, user) = start_of(&mut input).await?;
-    let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
+    let FoundTask { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::ExecStart { task, ..start };
     if node == api.node {
         return run(api, start, user, input).await;
@@ -82,7 +82,7 @@ pub(crate) async fn on_node(
     address: &str,
     start: v1::ExecStart,
     input: impl Stream<Item = v1::ExecInput> + Send + 'static,
-) -> Result<Outputs, Status> {
+) -> Result<ExecReplies, Status> {
     if node == api.node {
         return run(api, start, None, Box::pin(input.map(Ok))).await;
     }
@@ -90,7 +90,7 @@ pub(crate) async fn on_node(
 }
 
 /// A running task and its node.
-pub(crate) struct Found {
+pub(crate) struct FoundTask {
     /// The task's name.
     pub task: String,
     pub node: NodeId,
@@ -99,7 +99,7 @@ pub(crate) struct Found {
     pub unreachable: Option<String>,
 }
 
-/// Chooses the error to return after a call to the task's node has failed. `unreachable` is [`Found::unreachable`].
+/// Chooses the error to return after a call to the task's node has failed. `unreachable` is [`FoundTask::unreachable`].
 pub(crate) fn explain(unreachable: Option<String>, status: Status) -> Status {
     match unreachable {
         Some(why) if status.code() == Code::Unavailable => refuse("unavailable", why),
@@ -111,7 +111,7 @@ pub(crate) fn explain(unreachable: Option<String>, status: Status) -> Status {
 ///
 /// # Errors
 /// The task is not running on this node, or the program cannot run.
-pub(crate) async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
+pub(crate) async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result<ExecReplies, Status> {
     let (start, user) = start_of(&mut input).await?;
     run(api, start, user, input).await
 }
@@ -141,7 +141,7 @@ async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<(v1::ExecStart
 
 /// Finds a running task and its node. `wanted` names a task or a service. For a service, this function chooses the first running task that
 /// is not unhealthy, or else the first running task.
-pub(crate) async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<Found, Status> {
+pub(crate) async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<FoundTask, Status> {
     let status = api.leaders_status(principal).await?;
     let tasks = status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (&service.name, task)));
     let running = tasks.filter(|(service, task)| (task.id == wanted || *service == wanted) && (task.pid != 0 || task.state == ASLEEP));
@@ -150,7 +150,7 @@ pub(crate) async fn find(api: &Api, principal: Principal, wanted: &str) -> Resul
         .ok_or_else(|| refuse("not_found", format!("no task of `{wanted}` runs")))?;
     let node = status.nodes.iter().find(|node| node.id == task.node).ok_or_else(|| refuse("not_found", "the task's node was removed"))?;
     let unreachable = (node.state == UNREACHABLE).then(|| node.reason.clone());
-    Ok(Found { task: task.id.clone(), node: from_proto::node_id(&task.node)?, address: node.address.clone(), unreachable })
+    Ok(FoundTask { task: task.id.clone(), node: from_proto::node_id(&task.node)?, address: node.address.clone(), unreachable })
 }
 
 /// Wakes the task if it sleeps. It stays awake until the result is dropped.
@@ -163,7 +163,7 @@ async fn run(
     start: v1::ExecStart,
     user: Option<String>,
     mut input: impl Stream<Item = Result<v1::ExecInput, Status>> + Send + Unpin + 'static,
-) -> Result<Outputs, Status> {
+) -> Result<ExecReplies, Status> {
     let number = start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let task = number.ok_or_else(|| invalid("task", &start.task))?;
     let awake = keep_awake(api, task).await?;
@@ -204,9 +204,9 @@ async fn run(
         let output = match beside.read().await {
             Ok(Some(ExecOutput::Out(data))) => Ok(Out::Out(data)),
             Ok(Some(ExecOutput::Err(data))) => Ok(Out::Err(data)),
-            Ok(Some(ExecOutput::Ended(Exit::Code(code)))) => Ok(Out::ExitCode(code)),
-            Ok(Some(ExecOutput::Ended(Exit::Signal(signal)))) => Ok(Out::ExitSignal(signal)),
-            Ok(Some(ExecOutput::Ended(Exit::Unknown) | ExecOutput::Started | ExecOutput::Refused(_)) | None) => return None,
+            Ok(Some(ExecOutput::Ended(ProcessExit::Code(code)))) => Ok(Out::ExitCode(code)),
+            Ok(Some(ExecOutput::Ended(ProcessExit::Signal(signal)))) => Ok(Out::ExitSignal(signal)),
+            Ok(Some(ExecOutput::Ended(ProcessExit::Unknown) | ExecOutput::Started | ExecOutput::Refused(_)) | None) => return None,
             Err(error) => Err(refuse("unavailable", format!("the runner (the process that runs tasks) has ended: {error}"))),
         };
         Some((output.map(|output| v1::ExecOutput { output: Some(output) }), (beside, kept)))

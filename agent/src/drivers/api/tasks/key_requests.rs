@@ -1,8 +1,8 @@
 //! Turns a task's HTTP requests for keys into reads and writes. The leader decides whether the task may do them.
 
-use crate::drivers::api::{Api, activity::Work};
+use crate::drivers::api::{Api, activity::ActivityKind};
 use bytes::Bytes;
-use disco_model::{base::limits::VALUE_BYTES_MAX, projects::project::Project, query::Principal, services::task::TaskNumber};
+use disco_model::{base::limits::VALUE_BYTES_MAX, projects::project::ProjectName, query::Principal, services::task::TaskNumber};
 use http::{HeaderValue, Response, StatusCode, header::CONTENT_TYPE, request::Parts};
 use proto::{
     v1::{
@@ -19,20 +19,20 @@ use tonic::Status;
 const USAGE: &str = "this socket answers GET, PUT and DELETE of /keys/NAME, and GET of /keys?prefix=TEXT";
 
 /// Client ids that are free, each with its next sequence number. The state remembers only so many clients, so writes must share them.
-pub(super) type Writers = Arc<Mutex<Vec<(u64, u64)>>>;
+pub(super) type ClientIdPool = Arc<Mutex<Vec<(u64, u64)>>>;
 
 #[derive(Clone)]
-pub(super) struct Asker {
+pub(super) struct RequestingTask {
     pub api: Arc<Api>,
     pub task: TaskNumber,
-    pub project: Project,
-    pub writers: Writers,
+    pub project: ProjectName,
+    pub writers: ClientIdPool,
 }
 
-impl Asker {
+impl RequestingTask {
     /// `body`: `None` if it is too long.
     pub(super) async fn answer(self, head: Parts, body: Option<Bytes>) -> Response<Bytes> {
-        self.api.activity.note(Work::Routine);
+        self.api.activity.note(ActivityKind::Routine);
         self.carry_out(&head, body).await.unwrap_or_else(|refusal| {
             let (status, code) = match code_of(&refusal) {
                 code @ "invalid" => (StatusCode::BAD_REQUEST, code),

@@ -3,13 +3,13 @@
 
 use super::{
     docker::DockerApi,
-    key_requests::{Asker, Writers},
+    key_requests::{ClientIdPool, RequestingTask},
 };
 use crate::drivers::api::Api;
 use async_io::{Async, Timer};
 use disco_model::{
     base::limits::VALUE_BYTES_MAX,
-    projects::{key_socket, project::Project},
+    projects::{key_socket, project::ProjectName},
     services::{
         docker_api,
         task::{TaskCall, TaskNumber, TaskOrder},
@@ -40,12 +40,12 @@ const CONNECTION_TIME_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct KeySockets {
     folder: PathBuf,
     open: BTreeMap<TaskNumber, Vec<smol::Task<()>>>,
-    writers: Writers,
+    writers: ClientIdPool,
 }
 
 impl KeySockets {
     pub(crate) fn new(folder: PathBuf) -> KeySockets {
-        KeySockets { folder, open: BTreeMap::new(), writers: Writers::default() }
+        KeySockets { folder, open: BTreeMap::new(), writers: ClientIdPool::default() }
     }
 
     /// Serves the tasks of an earlier daemon.
@@ -81,7 +81,7 @@ impl KeySockets {
             listen(&folder, name).inspect_err(|error| log::error!("cannot make {name} for task {}.{}: {error}", order.service, task.0)).ok()
         };
         if let Some(listener) = order.spec.key_access().and_then(|_| listen(key_socket::NAME)) {
-            let asker = Asker { api: api.clone(), task, project: Project::of(&order.service), writers: self.writers.clone() };
+            let asker = RequestingTask { api: api.clone(), task, project: ProjectName::of(&order.service), writers: self.writers.clone() };
             let serve = move |stream| {
                 let own = asker.clone();
                 let served = http1::serve(stream, VALUE_BYTES_MAX, move |head, body| own.clone().answer(head, body));

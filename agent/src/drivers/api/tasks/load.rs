@@ -1,11 +1,11 @@
 //! Collects the counters from which the leader computes the load of services.
 
 use super::usage;
-use crate::drivers::api::{Api, activity::Work};
+use crate::drivers::api::{Api, activity::ActivityKind};
 use disco_model::{
     base::ids::{NodeId, TaskNumber},
     io::Input,
-    machines::load::Counters,
+    machines::load::LoadCounters,
 };
 use disco_runner::lease::boot_ms;
 use proto::v1;
@@ -23,15 +23,15 @@ pub(crate) fn measure(api: &Arc<Api>, id: u64, nodes: Vec<(NodeId, String)>) {
         for answer in asked {
             nodes.extend(answer.await);
         }
-        own.activity.note(Work::Routine);
+        own.activity.note(ActivityKind::Routine);
         own.replica.report(Input::Measured { id, nodes });
     };
     api.peers.spawner().0.spawn(collected).detach();
 }
 
-fn counters(usage: v1::NodeUsage) -> Counters {
+fn counters(usage: v1::NodeUsage) -> LoadCounters {
     let busy = |task: &v1::TaskUsage| Some((TaskNumber(task.task.rsplit_once('.')?.1.parse().ok()?), task.busy_us));
-    Counters {
+    LoadCounters {
         at_ms: boot_ms(),
         busy_us: usage.tasks.iter().filter_map(busy).collect(),
         requests: usage.visitors.into_iter().map(|count| (count.service, count.requests)).collect(),

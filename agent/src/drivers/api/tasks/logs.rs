@@ -11,7 +11,7 @@ use disco_model::{base::ids::NodeId, network::ingress::INGRESS_LABEL, query::Pri
 use disco_os::wall_clock::wall_ms;
 use disco_runner::task_logs::{
     Follower, Logs,
-    lines::{Line, Reader, Wanted},
+    lines::{LineFilter, LogLine, LogReader},
 };
 use futures_lite::{FutureExt, Stream, StreamExt, stream};
 use proto::{
@@ -46,7 +46,7 @@ pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Li
     if request.requests {
         return Ok(Box::pin(requests::here(api, request, follower)?.map(Ok)));
     }
-    let wanted = Wanted {
+    let wanted = LineFilter {
         service: request.service.clone(),
         task: request.task.clone(),
         follow: request.follow,
@@ -55,14 +55,14 @@ pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Li
     };
     let failed = |error: std::io::Error| refuse("internal", format!("cannot read logs: {error}"));
     let logs = api.logs.clone();
-    let reader = api.logs.on_disk(move || Reader::open(logs, wanted)).await.map_err(failed)?;
+    let reader = api.logs.on_disk(move || LogReader::open(logs, wanted)).await.map_err(failed)?;
     let reading = Reading { logs: api.logs.clone(), reader: Some(reader), read: VecDeque::new(), follower, follow: request.follow };
     let node = api.node.to_string();
     let lines = stream::unfold(reading, move |mut reading| {
         let node = node.clone();
         async move {
             let line = reading.next().await.transpose()?;
-            let sent = line.map_err(failed).map(|Line { at_ms, task, text, end, deleted }| v1::LogLine {
+            let sent = line.map_err(failed).map(|LogLine { at_ms, task, text, end, deleted }| v1::LogLine {
                 at_ms,
                 task,
                 node,
@@ -81,34 +81,34 @@ pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Li
 struct Reading {
     logs: Arc<Logs>,
     /// `None` while the helper thread uses the reader, and after a read failed.
-    reader: Option<Reader>,
-    read: VecDeque<Line>,
+    reader: Option<LogReader>,
+    read: VecDeque<LogLine>,
     follower: Follower,
     follow: bool,
 }
 
 impl Reading {
-    async fn next(&mut self) -> std::io::Result<Option<Line>> {
+    async fn next(&mut self) -> std::io::Result<Option<LogLine>> {
         let mut found_some = true;
         loop {
             if let Some(line) = self.read.pop_front() {
                 return Ok(Some(line));
             }
-            let is_over = !self.read_ahead(Reader::next_lines).await? && !self.follow;
+            let is_over = !self.read_ahead(LogReader::next_lines).await? && !self.follow;
             if is_over || self.reader.is_none() {
                 return Ok(None);
             }
             while self.read.is_empty() && self.reader.is_some() {
                 self.follower.wait(found_some).await;
                 found_some = false;
-                let look = |reader: &mut Reader| reader.find_new().and_then(|()| reader.next_lines());
+                let look = |reader: &mut LogReader| reader.find_new().and_then(|()| reader.next_lines());
                 self.read_ahead(look).await?;
             }
         }
     }
 
     /// Reads more lines. Returns whether there were any.
-    async fn read_ahead(&mut self, read: fn(&mut Reader) -> std::io::Result<VecDeque<Line>>) -> std::io::Result<bool> {
+    async fn read_ahead(&mut self, read: fn(&mut LogReader) -> std::io::Result<VecDeque<LogLine>>) -> std::io::Result<bool> {
         let Some(mut reader) = self.reader.take() else { return Ok(false) };
         let (reader, lines) = self
             .logs
@@ -160,9 +160,9 @@ pub(crate) fn while_allowed<T: 'static>(lines: Replies<T>, allowed: impl Fn() ->
 }
 
 /// Node id, address, name.
-type Place = (NodeId, String, String);
+type LogNode = (NodeId, String, String);
 
-async fn nodes_of(api: &Api, principal: &Principal, request: &v1::LogsRequest) -> Result<Vec<Place>, Status> {
+async fn nodes_of(api: &Api, principal: &Principal, request: &v1::LogsRequest) -> Result<Vec<LogNode>, Status> {
     let status = api.leaders_status(principal.clone()).await?;
     let service = &request.service;
     let found = status.services.into_iter().find(|known| known.name == *service);
@@ -194,7 +194,7 @@ struct Merge {
 }
 
 impl Merge {
-    fn open(&mut self, places: Vec<Place>) {
+    fn open(&mut self, places: Vec<LogNode>) {
         for (node, address, name) in places {
             if self.known.insert(node) {
                 let (out, lines) = async_channel::bounded(AHEAD);
@@ -236,9 +236,9 @@ async fn still_runs(api: &Arc<Api>, service: &str) -> bool {
 
 /// The open streams of all nodes, merged by time.
 #[derive(Default)]
-struct Sources(Vec<Source>);
+struct Sources(Vec<LogSource>);
 
-struct Source {
+struct LogSource {
     lines: Receiver<v1::LogLine>,
     head: Option<v1::LogLine>,
     /// This source sent no line within `SILENCE`, while lines of other nodes were ready. So the merge does not wait for it now.
@@ -249,14 +249,14 @@ struct Source {
 
 impl Sources {
     fn add(&mut self, lines: Receiver<v1::LogLine>, carrier: Option<smol::Task<()>>) {
-        self.0.push(Source { lines, head: None, silent: false, _carrier: carrier });
+        self.0.push(LogSource { lines, head: None, silent: false, _carrier: carrier });
     }
 
     /// Returns the earliest line of all nodes. Returns `None` if every source has ended and `follow` is false. Dropping the future loses no
     /// line.
     async fn next(&mut self, follow: bool) -> Option<v1::LogLine> {
         loop {
-            self.0.retain_mut(Source::take_in);
+            self.0.retain_mut(LogSource::take_in);
             let waiting = self.0.iter().any(|source| source.head.is_some());
             if waiting && self.0.iter().all(|source| source.head.is_some() || source.silent) {
                 let heads = self.0.iter_mut().filter(|source| source.head.is_some());
@@ -297,7 +297,7 @@ impl Sources {
     }
 }
 
-impl Source {
+impl LogSource {
     /// Moves the next line into `head`, if `head` is empty and a line has arrived. Returns `false` if the stream has ended.
     fn take_in(&mut self) -> bool {
         if self.head.is_none() {

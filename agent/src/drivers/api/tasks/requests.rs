@@ -2,7 +2,7 @@
 
 use crate::drivers::api::Api;
 use disco_model::services::task::TaskNumber;
-use disco_net::ingress::{Answered, Wanted};
+use disco_net::ingress::{RequestFilter, RequestRecord};
 use disco_runner::task_logs::Follower;
 use futures_lite::{Stream, stream};
 use proto::{v1, wire::refusal::refuse};
@@ -25,7 +25,7 @@ pub(super) fn here(
     let (service, since_ms, newest) = (request.service.clone(), request.since_ms, request.tail);
     let reading = Reading {
         api: api.clone(),
-        wanted: Wanted { service, task, since_ms, newest, after: 0 },
+        wanted: RequestFilter { service, task, since_ms, newest, after: 0 },
         read: VecDeque::new(),
         follower,
         follow: request.follow,
@@ -39,7 +39,7 @@ pub(super) fn here(
 
 struct Reading {
     api: Arc<Api>,
-    wanted: Wanted,
+    wanted: RequestFilter,
     read: VecDeque<v1::LogLine>,
     follower: Follower,
     follow: bool,
@@ -70,7 +70,7 @@ impl Reading {
         }
     }
 
-    fn line(&self, request: Answered, missed: u64) -> v1::LogLine {
+    fn line(&self, request: RequestRecord, missed: u64) -> v1::LogLine {
         let (method, path) = request.asked.split_once(' ').unwrap_or_default();
         let service = &self.wanted.service;
         v1::LogLine {

@@ -2,7 +2,7 @@
 
 use super::{logs, usage};
 use crate::drivers::api::Api;
-use disco_model::{projects::project::Project, query::Principal};
+use disco_model::{projects::project::ProjectName, query::Principal};
 use disco_os::wall_clock::wall_ms;
 use futures_lite::StreamExt;
 use proto::{v1, wire};
@@ -13,12 +13,12 @@ use std::{collections::VecDeque, sync::Arc};
 const LINES_MAX: u64 = 1_000;
 const TEXT_BYTES_MAX: usize = 256 * 1024;
 
-pub(crate) async fn usage(api: &Arc<Api>, project: &Project) -> Result<Value, String> {
+pub(crate) async fn usage(api: &Arc<Api>, project: &ProjectName) -> Result<Value, String> {
     wire::usage::of_project(project, async || usage::everywhere(api).await).await.map_err(|status| status.message().into())
 }
 
 /// The newest lines of all tasks together, oldest first.
-pub(crate) async fn logs(api: &Arc<Api>, principal: Principal, project: &Project, args: &Value) -> Result<Value, String> {
+pub(crate) async fn logs(api: &Arc<Api>, principal: Principal, project: &ProjectName, args: &Value) -> Result<Value, String> {
     let tail = args["tail"].as_u64().unwrap_or(100).clamp(1, LINES_MAX) as usize;
     let service = project.full_name(args["name"].as_str().unwrap_or_default());
     if !project.owns(&service) {

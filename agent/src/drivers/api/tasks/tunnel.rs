@@ -1,7 +1,7 @@
 //! `disco forward`: carries a connection from the user's machine to a port of a task.
 
 use super::{
-    exec::{Found, explain, find, keep_awake},
+    exec::{FoundTask, explain, find, keep_awake},
     logs::Replies,
 };
 use crate::drivers::{api::Api, peers::keeping};
@@ -18,7 +18,7 @@ use std::{
 };
 use tonic::{Status, Streaming};
 
-pub(crate) type Pieces = Replies<v1::TunnelPiece>;
+pub(crate) type TunnelStream = Replies<v1::TunnelPiece>;
 
 /// The maximum number of data bytes in one message.
 const PIECE: usize = 16 * 1024;
@@ -27,9 +27,9 @@ const PIECE: usize = 16 * 1024;
 ///
 /// # Errors
 /// No such task is running, the task's node cannot be reached, or the task does not accept the connection.
-pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
+pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::TunnelPiece>) -> Result<TunnelStream, Status> {
     let start = start_of(&mut input).await?;
-    let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
+    let FoundTask { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::TunnelPiece { task, ..start };
     if node == api.node {
         return connect(api, &start, input).await;
@@ -44,7 +44,7 @@ pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
 ///
 /// # Errors
 /// The task is not running on this node, or does not accept the connection.
-pub(crate) async fn here(api: &Arc<Api>, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
+pub(crate) async fn here(api: &Arc<Api>, mut input: Streaming<v1::TunnelPiece>) -> Result<TunnelStream, Status> {
     let start = start_of(&mut input).await?;
     connect(api, &start, input).await
 }
@@ -69,7 +69,7 @@ struct Reading {
     _place: SemaphoreGuardArc,
 }
 
-async fn connect(api: &Arc<Api>, start: &v1::TunnelPiece, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
+async fn connect(api: &Arc<Api>, start: &v1::TunnelPiece, mut input: Streaming<v1::TunnelPiece>) -> Result<TunnelStream, Status> {
     let number = start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let number = number.ok_or_else(|| invalid("task", &start.task))?;
     let port = u16::try_from(start.port).map_err(|_| invalid("port", &start.port.to_string()))?;

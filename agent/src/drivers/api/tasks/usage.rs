@@ -7,7 +7,7 @@ use disco_model::{
     network::ingress::{VisitorLimit, VisitorLoad},
     services::runner::TaskUsage,
 };
-use disco_net::{ingress, links::LinkFacts};
+use disco_net::{ingress, links::LinkStatistics};
 use disco_os::{free_space, helpers, machine, wall_clock};
 use futures_lite::FutureExt;
 use proto::{v1, wire::refusal::refuse};
@@ -68,16 +68,16 @@ fn load(VisitorLoad { connections, bytes, bytes_max, refused, .. }: VisitorLoad)
     v1::VisitorLoad { connections, bytes, bytes_max, refused: VisitorLimit::NAMES.map(String::from).into_iter().zip(refused).collect() }
 }
 
-fn visitors(count: ingress::Count) -> v1::VisitorCount {
+fn visitors(count: ingress::RequestCount) -> v1::VisitorCount {
     v1::VisitorCount { service: count.service, requests: count.requests, errors: count.errors }
 }
 
-fn public(facts: ingress::Facts) -> v1::PublicPorts {
-    let ingress::Facts { http, https, problem } = facts;
+fn public(facts: ingress::IngressStatus) -> v1::PublicPorts {
+    let ingress::IngressStatus { http, https, problem } = facts;
     v1::PublicPorts { http: http.unwrap_or_default(), https: https.unwrap_or_default(), problem: problem.unwrap_or_default() }
 }
 
-fn link(facts: LinkFacts) -> v1::LinkUsage {
+fn link(facts: LinkStatistics) -> v1::LinkUsage {
     let (failure, failure_ms) = facts.last_failure.unwrap_or_default();
     v1::LinkUsage {
         service: facts.service,
@@ -96,7 +96,7 @@ fn link(facts: LinkFacts) -> v1::LinkUsage {
 /// Returns the whole machine's memory and processor time, and the size of the disk that holds this folder.
 fn of_machine(folder: &Path) -> v1::NodeUsage {
     let (disk, disk_free) = free_space::size(folder).unwrap_or_default();
-    let (memory, machine::Busy { cpus, busy_us }) = (machine::memory(), machine::busy());
+    let (memory, machine::CpuTimes { cpus, busy_us }) = (machine::memory(), machine::busy());
     let memory_used = memory.saturating_sub(machine::memory_available());
     let host = Some(v1::Host { kernel: machine::kernel(), controllers: machine::controllers(), wall_ms: wall_clock::wall_ms() });
     v1::NodeUsage { host, answered: true, memory, memory_used, busy_us, cpus, disk, disk_free, ..Default::default() }

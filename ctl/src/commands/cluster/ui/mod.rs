@@ -11,7 +11,7 @@ use crate::{
     cluster::client::{Client, random},
     commands::{network::link, projects::history as versions, session::ClusterSession},
     folder::context::Context,
-    render::{json, public::Public, volumes},
+    render::{json, public::PublicSection, volumes},
     terminal::{
         message::{Exit, Failure},
         out::now_ms,
@@ -19,7 +19,7 @@ use crate::{
     web::{self, Answer, Handler, answer, text},
 };
 use browser::Redirect;
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use history::History;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{
@@ -87,7 +87,7 @@ struct Cluster {
     status: v1::Status,
     usage: v1::UsageReply,
     /// The processor times of the previous measurement and of the current measurement (`usage`).
-    times: Option<(usage::Times, usage::Times)>,
+    times: Option<(usage::UsageSample, usage::UsageSample)>,
     history: History,
     /// For each project, what the status said when its versions were read, and these versions.
     versions: BTreeMap<String, (v1::Project, Vec<v1::Version>)>,
@@ -97,11 +97,11 @@ struct Cluster {
 
 impl Cluster {
     fn learn(&mut self, status: v1::Status, usage: v1::UsageReply, now_ms: u64) {
-        let now = usage::Times::of(&usage);
+        let now = usage::UsageSample::of(&usage);
         let before = self.times.take().map(|(_, last)| last);
         // A node's processor use is the difference between two measurements, so the first measurement yields no value.
         self.history.add(now_ms, &usage, |node| now.percent(before.as_ref()?, node));
-        let before = before.unwrap_or_else(|| usage::Times::of(&usage));
+        let before = before.unwrap_or_else(|| usage::UsageSample::of(&usage));
         (self.status, self.usage, self.times, self.error) = (status, usage, Some((before, now)), None);
     }
 
@@ -114,7 +114,7 @@ impl Cluster {
         json!({
             "now_ms": now_ms(), "error": self.error, "status": json::status(&self.status), "usage": usage,
             "links": links.collect::<Vec<_>>(), "points": self.history.after(since_ms),
-            "public": Public::new(&self.status, &self.usage).to_json(), "copied": copied, "versions": versions.collect::<Vec<_>>(),
+            "public": PublicSection::new(&self.status, &self.usage).to_json(), "copied": copied, "versions": versions.collect::<Vec<_>>(),
         })
     }
 }
@@ -161,7 +161,7 @@ impl Ui {
         cluster().versions.retain(|name, _| projects.iter().any(|project| project.name == *name));
         for now in projects {
             let is_known = cluster().versions.get(&now.name).is_some_and(|(then, _)| *then == now);
-            let Some(project) = Project::parse(&now.name).filter(|_| !is_known) else { continue };
+            let Some(project) = ProjectName::parse(&now.name).filter(|_| !is_known) else { continue };
             let Ok(all) = versions::read(&mut session.client, &project, true).await else { return };
             cluster().versions.insert(now.name.clone(), (now, all));
         }

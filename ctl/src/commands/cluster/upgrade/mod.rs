@@ -12,11 +12,11 @@ mod residents;
 mod runner;
 
 use crate::{
-    args::table::Upgrade,
+    args::table::UpgradeArgs,
     cluster::client::CallError,
     commands::session::ClusterSession,
     folder::{
-        programs::{Places, Program},
+        programs::{Program, SearchPaths},
         setup,
     },
     provider::site_of,
@@ -47,7 +47,7 @@ struct Step {
     target: Target,
 }
 
-pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit, Failure> {
     let status = session.client.status(false).await.map_err(|e| e.failure(WHAT))?;
     session.remember(&status).await;
     let progress = Progress::new(session.out);
@@ -86,7 +86,7 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
             // are now going back to.
             true if befores.contains(&runs.sha256) => {
                 progress.line(format!("{} already runs the previous program", node.name));
-                wanted.push(runner::Wanted { node: node.clone(), sha256: runs.sha256, program: None });
+                wanted.push(runner::WantedProgram { node: node.clone(), sha256: runs.sha256, program: None });
                 continue;
             }
             true if runs.before.is_empty() => {
@@ -99,7 +99,7 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
                 Target { sha256: program.sha256.clone(), program: Some(program), returns: false }
             }
         };
-        wanted.push(runner::Wanted { node: node.clone(), sha256: target.sha256.clone(), program: target.program.clone() });
+        wanted.push(runner::WantedProgram { node: node.clone(), sha256: target.sha256.clone(), program: target.program.clone() });
         match target.sha256 == runs.sha256 && !runs.on_trial {
             true => progress.line(format!("{} already runs that program", node.name)),
             false => steps.push(Step { node: node.clone(), target }),
@@ -191,14 +191,14 @@ fn in_order(status: &v1::Status) -> Vec<&v1::Node> {
 
 /// The new program for each architecture. Each file is read only once.
 struct Programs {
-    places: Places,
+    places: SearchPaths,
     found: BTreeMap<String, Rc<Program>>,
 }
 
 impl Programs {
-    fn new(session: &ClusterSession, wish: &Upgrade) -> Programs {
+    fn new(session: &ClusterSession, wish: &UpgradeArgs) -> Programs {
         let files: Vec<PathBuf> = wish.binaries.iter().map(PathBuf::from).collect();
-        let places = if files.is_empty() { session.context.places() } else { Places { files, ..Places::default() } };
+        let places = if files.is_empty() { session.context.places() } else { SearchPaths { files, ..SearchPaths::default() } };
         Programs { places, found: BTreeMap::new() }
     }
 

@@ -2,7 +2,7 @@
 
 use super::look;
 use crate::{cluster::client::Client, render::old_processes, terminal::progress::Progress};
-use disco_model::services::runner::WhyOld;
+use disco_model::services::runner::OldProcessCause;
 use proto::{v1, wire::from_proto};
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&
                 Ok(seen) if seen.is_renewing.is_none() && *did_renew => unaware.push(node.name.as_str()),
                 Ok(mut seen) => {
                     // `runner::renew` has said what such a runner needs.
-                    seen.old_processes.retain(|old| from_proto::old_process(old).is_none_or(|old| old.why != WhyOld::NeedsRoot));
+                    seen.old_processes.retain(|old| from_proto::old_process(old).is_none_or(|old| old.why != OldProcessCause::NeedsRoot));
                     old.push((node.name.as_str(), seen.old_processes));
                 }
                 Err(failure) => progress.line(failure.in_one_line()),

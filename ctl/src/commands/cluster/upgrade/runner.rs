@@ -14,7 +14,7 @@ use proto::v1;
 use std::{collections::BTreeMap, rc::Rc};
 
 /// The program that a node and its runner must have.
-pub struct Wanted {
+pub struct WantedProgram {
     pub node: v1::Node,
     pub sha256: String,
     /// `None` when returning to the program from before the last upgrade. Root has a copy of that program on the machine.
@@ -25,7 +25,7 @@ pub struct Wanted {
 ///
 /// # Errors
 /// The program could not be replaced on at least one node.
-pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Vec<Wanted>) -> Result<(), Failure> {
+pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Vec<WantedProgram>) -> Result<(), Failure> {
     let mut old = Vec::new();
     for wanted in wanted {
         let runner = look(&mut session.client, &wanted.node, "").await?.runner;
@@ -46,7 +46,7 @@ pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Ve
     };
     let site = site_of(&cluster.provider)?;
     let (mut failures, mut advice) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
-    for Wanted { node, sha256, program } in old {
+    for WantedProgram { node, sha256, program } in old {
         // `sha256` may come from a node and is passed to a root shell, so check that it is a valid digest.
         let renewed = match Digest::parse(&sha256) {
             Some(digest) => site.renew_runner(&session.context, &node, &digest, program.as_deref()).await,

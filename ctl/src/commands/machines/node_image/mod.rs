@@ -4,7 +4,7 @@ mod oci;
 mod project;
 
 use crate::{
-    args::{Global, table::NodeImage},
+    args::{GlobalFlags, table::NodeImage},
     cluster::{access::Access, identity::own_name},
     folder::{
         context::{ClusterFile, Context, Identity, read_small},
@@ -24,7 +24,7 @@ use disco_model::{
 };
 use disco_pki::{Authority, ImageFiles, JoinToken, PkiError, ca_digest, pem, random_bytes};
 use disco_provider::unit::{DATA_DIR, Table};
-use project::Rehearsed;
+use project::DryRunResult;
 use proto::v1;
 use std::{
     error::Error,
@@ -46,7 +46,7 @@ originate = true
 seeds = []
 ";
 
-pub async fn run(global: &Global, out: Out, wish: &NodeImage) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, wish: &NodeImage) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let own = context.folder.join(IMAGE);
     if wish.names_provider {
@@ -114,7 +114,7 @@ fn new_token(authority: &Authority) -> String {
 /// Keeps the keys and the settings of an earlier call, so that nodes of both images form one cluster.
 async fn write_with_project(context: &Context, out: Out, folder: &Path, architecture: &str) -> Result<(), Failure> {
     let before = read_config(folder)?;
-    let rehearsed = Rehearsed::of(context, out, before.get("cluster_name").and_then(|name| name.as_str()).unwrap_or("disco")).await?;
+    let rehearsed = DryRunResult::of(context, out, before.get("cluster_name").and_then(|name| name.as_str()).unwrap_or("disco")).await?;
     if folder.exists() {
         out.say("the image keeps its keys; a cluster that exists takes changes of the project only from `disco apply`");
     } else {
@@ -224,7 +224,7 @@ mod tests {
     fn an_image_folder_has_a_ca_and_its_token_and_only_the_owner_can_read_it() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
-        let global = Global { dir: Some(dir.path().to_owned()), ..Global::default() };
+        let global = GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() };
         let out = Out { json: false, paint: crate::terminal::text::Paint::off() };
         smol::block_on(run(&global, out, &NodeImage::default())).unwrap();
         let (key, certificate, token) = ImageFiles::new(&dir.path().join("image")).read().unwrap();

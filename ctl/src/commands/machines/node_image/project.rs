@@ -13,10 +13,10 @@ use disco_core::logic::plan::check_first_project;
 use disco_model::{
     cluster::settings::BelowMin,
     machines::node_image::CONTENTS,
-    projects::{project::Project, script::Declaration},
-    volumes::{local_files, local_volumes::Roots},
+    projects::{project::ProjectName, script::Declaration},
+    volumes::{local_files, local_volumes::VolumeRoots},
 };
-use disco_script::{Declared, Home, HostOps, ScriptHost, ScriptOptions};
+use disco_script::{Declarations, HostOps, ProjectContext, ScriptHost, ScriptOptions};
 use proto::{Message as _, v1};
 use serde_json::{Value, json};
 use std::{
@@ -27,16 +27,16 @@ use std::{
 };
 
 /// The modules, and what they declare in a new cluster.
-pub struct Rehearsed {
+pub struct DryRunResult {
     /// Of the cluster.
     pub name: String,
     modules: Modules,
-    declared: Declared,
+    declared: Declarations,
 }
 
-impl Rehearsed {
+impl DryRunResult {
     /// `cluster`: the cluster's name, unless cluster.js gives one.
-    pub async fn of(context: &Context, out: Out, cluster: &str) -> Result<Rehearsed, Failure> {
+    pub async fn of(context: &Context, out: Out, cluster: &str) -> Result<DryRunResult, Failure> {
         let modules = Modules::collect(context)?;
         if !modules::project(context)?.is_first() {
             return Err(Failure::negative("an image carries the first project of its cluster")
@@ -47,11 +47,11 @@ impl Rehearsed {
         let mut host = ScriptHost::for_cluster(ScriptOptions {
             rehearsal: true,
             environment: Some(Default::default()),
-            home: Some(Home { cluster: cluster.to_owned(), project: String::new() }),
+            home: Some(ProjectContext { cluster: cluster.to_owned(), project: String::new() }),
             ..ScriptOptions::new(disco_script::Modules::Memory(modules.texts.clone()))
         });
         let (name, declared) = host.plan(&EmptyCluster).await.map_err(|e| Failure::negative("the script failed").caused_by(&e))?;
-        let rehearsed = Rehearsed { name, modules, declared };
+        let rehearsed = DryRunResult { name, modules, declared };
         rehearsed.warnings().iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
         Ok(rehearsed)
     }
@@ -81,18 +81,18 @@ impl Rehearsed {
         architecture: &str,
         admin: Option<v1::IssueAdminRequest>,
     ) -> Result<(), Failure> {
-        let Rehearsed { mut modules, declared: Declared { declaration, builds, .. }, .. } = self;
+        let DryRunResult { mut modules, declared: Declarations { declaration, builds, .. }, .. } = self;
         let new = folder.with_extension("new");
         let clear = |path: &Path| if path.exists() { fs::remove_dir_all(path) } else { Ok(()) };
         clear(&new).and_then(|()| fs::create_dir(&new)).map_err(unwritable(&new))?;
         let mut archives = Vec::new();
         let mut create = |name: &str| {
             let path = new.join(archives.len().to_string());
-            archives.push(Project::FIRST.image_name(name));
+            archives.push(ProjectName::FIRST.image_name(name));
             File::create(&path).map_err(unwritable(&path))
         };
         let specs = || declaration.services.values();
-        let (written, roots) = (local_files::written(specs()), Roots::new(specs(), &Default::default()));
+        let (written, roots) = (local_files::written(specs()), VolumeRoots::new(specs(), &Default::default()));
         let wanted = |path: String| v1::WantedFiles {
             written: written.contains(&path) || roots.part_of(&path, false).is_some(),
             has_volume: false,
@@ -111,7 +111,7 @@ impl Rehearsed {
             ..Default::default()
         };
         local_images::save(context, out, &modules, &plan, create).await?;
-        let v1::PlanRequest { files, secrets, .. } = modules.request(&Project::FIRST);
+        let v1::PlanRequest { files, secrets, .. } = modules.request(&ProjectName::FIRST);
         let carried = v1::CarriedProject { version: Some(v1::Apply { files, secrets, ..Default::default() }), archives, admin };
         fs::write(new.join(CONTENTS), carried.encode_to_vec()).map_err(unwritable(&new))?;
         clear(folder).and_then(|()| fs::rename(&new, folder)).map_err(unwritable(folder))
@@ -121,7 +121,7 @@ impl Rehearsed {
 /// Nobody watches when the first node applies the project, so its mistakes must show now. `modules` name the packed files.
 fn check(out: Out, mut declaration: Declaration, modules: &Modules) -> Result<(), Failure> {
     let refused = |why: String| Failure::negative("the cluster would refuse this project").because(plain(&why));
-    let (list, secrets) = (local_files::FileList::of(&modules.texts), modules.request(&Project::FIRST).secrets);
+    let (list, secrets) = (local_files::FileList::of(&modules.texts), modules.request(&ProjectName::FIRST).secrets);
     list.resolve(&mut declaration.services, Some(&Default::default()), &BTreeSet::new()).map_err(|why| refused(why.into()))?;
     let needed: BTreeSet<&str> = declaration.services.values().flat_map(|spec| spec.secrets()).collect();
     for name in needed.into_iter().filter(|name| secrets.iter().all(|secret| secret.name != *name)) {

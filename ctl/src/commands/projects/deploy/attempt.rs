@@ -4,14 +4,14 @@
 
 use super::programs::{self, Tail};
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     cluster::{
         access::Access,
         version::{AUTHOR_VARIABLE, COMMIT_VARIABLE, SUBJECT_VARIABLE},
     },
     compose::{
         DEFAULTS,
-        read_options::{Reading, stack_name},
+        read_options::{ReadOptions, stack_name},
     },
     folder::{
         context::Context,
@@ -20,7 +20,7 @@ use crate::{
     },
     terminal::{message::Failure, out::Out},
 };
-use disco_model::projects::deploy::{APPLY_PREFIX, Source};
+use disco_model::projects::deploy::{APPLY_PREFIX, DeploySource};
 use proto::{v1::DeployFault, with_timeout};
 use serde_json::Value;
 use std::{
@@ -41,7 +41,7 @@ const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
 const PASSING: [&str; 5] = ["interrupted", "unanswered", "unavailable", "busy", "unlisted"];
 
 /// Returns `None` if the services run as the commit declares.
-pub async fn run(source: &Source, commit: &str, access: &Access, out: Out) -> Option<DeployFault> {
+pub async fn run(source: &DeploySource, commit: &str, access: &Access, out: Out) -> Option<DeployFault> {
     let mut log = Tail::default();
     let mut tell = |line: &str| {
         out.say(line);
@@ -67,7 +67,7 @@ fn clean() {
 }
 
 /// Returns the commit's author and subject, each on a line.
-async fn fetch(source: &Source, commit: &str, mut tell: impl FnMut(&str)) -> Result<String, DeployFault> {
+async fn fetch(source: &DeploySource, commit: &str, mut tell: impl FnMut(&str)) -> Result<String, DeployFault> {
     clean();
     fs::create_dir(WORK).map_err(|e| fault(format!("cannot make {WORK}: {e}"), true))?;
     let mut said = Tail::default();
@@ -85,25 +85,25 @@ async fn fetch(source: &Source, commit: &str, mut tell: impl FnMut(&str)) -> Res
 }
 
 /// Makes a project folder of the files, and returns it.
-fn prepare(source: &Source, access: &Access) -> Result<PathBuf, Failure> {
+fn prepare(source: &DeploySource, access: &Access) -> Result<PathBuf, Failure> {
     let broken = |error: io::Error| Failure::error("cannot prepare its files").caused_by(&error);
     let folder = Path::new(FILES).join(&source.folder).canonicalize().ok().filter(|real| real.starts_with(FILES) && real.is_dir());
     let folder = folder.ok_or_else(|| Failure::negative(format!("it has no folder {}", source.folder)))?;
-    let keys = Context::new(&Global { dir: Some(WORK.into()), ..Global::default() })?;
+    let keys = Context::new(&GlobalFlags { dir: Some(WORK.into()), ..GlobalFlags::default() })?;
     access.write(&keys)?;
     symlink(keys.disco(), folder.join(OWN)).and_then(|()| give_away(Path::new(WORK))).map_err(broken)?;
     Ok(folder)
 }
 
 /// The script for a Compose file. The stack is named after the project, so that no commit renames its volumes.
-fn script_for(Source { project, compose, folder: shown, .. }: &Source, folder: &Path) -> Result<Option<String>, String> {
+fn script_for(DeploySource { project, compose, folder: shown, .. }: &DeploySource, folder: &Path) -> Result<Option<String>, String> {
     let file = match DEFAULTS.iter().find(|name| folder.join(name).exists()) {
         _ if !compose.is_empty() => Value::from(compose.as_str()),
         _ if folder.join(ENTRY).symlink_metadata().is_ok() => return Ok(None),
         Some(name) => Value::from(format!("./{name}")),
         None => return Err(format!("it has neither {ENTRY} nor compose.yaml in {shown}; `folder` or `compose` names another place")),
     };
-    let attributes = Reading { traefik: true, ..Reading::default() }.attributes(&stack_name(project));
+    let attributes = ReadOptions { traefik: true, ..ReadOptions::default() }.attributes(&stack_name(project));
     Ok(Some(format!(
         "import stack from {file} {attributes};\nexport const project = \"{project}\";\n\
          export function configure(cluster) {{\n  cluster.stack(stack);\n}}\n"
@@ -117,7 +117,7 @@ fn give_away(path: &Path) -> io::Result<()> {
     std::os::unix::fs::lchown(path, Some(USER), Some(USER))
 }
 
-async fn apply(source: &Source, (commit, about): (&str, &str), folder: &Path, mut tell: impl FnMut(&str)) -> Result<(), DeployFault> {
+async fn apply(source: &DeploySource, (commit, about): (&str, &str), folder: &Path, mut tell: impl FnMut(&str)) -> Result<(), DeployFault> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("disco").args(["apply", "--yes", "--json", "--project", &source.project]).current_dir(folder).uid(USER).gid(USER);
     let given = || env::vars().filter_map(|(name, value)| Some((name.strip_prefix(APPLY_PREFIX)?.to_owned(), value)));

@@ -12,8 +12,8 @@ use crate::{
 use disco_model::{
     problem::Problem,
     projects::{
-        deploy::{DeployWish, SERVICE_PREFIX, is_commit, service_of},
-        project::Project,
+        deploy::{DeployRequest, SERVICE_PREFIX, is_commit, service_of},
+        project::ProjectName,
     },
 };
 use proto::v1::{self, deploy_change::Step};
@@ -29,13 +29,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 const UNWATCHED_MAX: Duration = Duration::from_secs(60);
 const LINES_IN_STATUS: usize = 10;
 
-pub async fn run(mut session: ClusterSession, wish: Option<DeployWish>, wait: bool) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, wish: Option<DeployRequest>, wait: bool) -> Result<Exit, Failure> {
     let (project, mut deploy) = find(&mut session).await?;
     if let Some(wish) = wish {
         let step = match wish {
-            DeployWish::Retry => Step::Retry(v1::Done {}),
-            DeployWish::Unpin => Step::Unpin(v1::Done {}),
-            DeployWish::Pin(commit) => Step::Pin(whole_id(&mut session.client, &project, deploy, &commit.to_ascii_lowercase()).await?),
+            DeployRequest::Retry => Step::Retry(v1::Done {}),
+            DeployRequest::Unpin => Step::Unpin(v1::Done {}),
+            DeployRequest::Pin(commit) => Step::Pin(whole_id(&mut session.client, &project, deploy, &commit.to_ascii_lowercase()).await?),
         };
         let index = send(&mut session.client, &project, step).await.map_err(|e| e.failure("cannot deploy"))?;
         let words = format!("`disco logs --build -f --project {project}` shows the progress");
@@ -57,11 +57,11 @@ pub async fn run(mut session: ClusterSession, wish: Option<DeployWish>, wait: bo
 ///
 /// # Errors
 /// There is none, or there are several.
-pub async fn find(session: &mut ClusterSession) -> Result<(Project, v1::Deploy), Failure> {
+pub async fn find(session: &mut ClusterSession) -> Result<(ProjectName, v1::Deploy), Failure> {
     let mut projects = vec![session.project()?];
     if projects[0].is_first() {
         let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
-        projects = status.services.iter().filter_map(|service| Project::parse(service.name.strip_prefix(SERVICE_PREFIX)?)).collect();
+        projects = status.services.iter().filter_map(|service| ProjectName::parse(service.name.strip_prefix(SERVICE_PREFIX)?)).collect();
     }
     let mut found = Vec::new();
     for project in projects {
@@ -81,7 +81,7 @@ pub async fn logs_of_failed(client: &mut Client, status: &v1::Status) -> String 
     let mut text = String::new();
     for coded in &status.problem_codes {
         if let Some(Problem::DeployFailed { project, .. }) = Problem::read(&coded.into())
-            && let Some(project) = Project::parse(&project)
+            && let Some(project) = ProjectName::parse(&project)
             && let Ok(deploy) = read(client, &project, true).await
         {
             text += &last_lines(&project, &deploy, LINES_IN_STATUS);
@@ -91,7 +91,7 @@ pub async fn logs_of_failed(client: &mut Client, status: &v1::Status) -> String 
 }
 
 /// A git server knows a commit only by its whole id.
-async fn whole_id(client: &mut Client, project: &Project, deploy: v1::Deploy, start: &str) -> Result<String, Failure> {
+async fn whole_id(client: &mut Client, project: &ProjectName, deploy: v1::Deploy, start: &str) -> Result<String, Failure> {
     if is_commit(start) {
         return Ok(start.into());
     }
@@ -103,7 +103,7 @@ async fn whole_id(client: &mut Client, project: &Project, deploy: v1::Deploy, st
     })
 }
 
-async fn until_settled(client: &mut Client, project: &Project) -> Result<v1::Deploy, Failure> {
+async fn until_settled(client: &mut Client, project: &ProjectName) -> Result<v1::Deploy, Failure> {
     let mut watched = Instant::now();
     loop {
         let deploy = read(client, project, false).await.map_err(|e| e.failure(CANNOT))?;
@@ -117,7 +117,7 @@ async fn until_settled(client: &mut Client, project: &Project) -> Result<v1::Dep
     }
 }
 
-fn to_json(project: &Project, deploy: &v1::Deploy) -> Value {
+fn to_json(project: &ProjectName, deploy: &v1::Deploy) -> Value {
     let failed = deploy.fault.as_ref().map(|fault| json!({ "commit": deploy.failed, "why": fault.why, "log": fault.log }));
     json!({
         "project": project.name(), "git": deploy.git, "branch": Some(&deploy.branch).filter(|name| !name.is_empty()),
@@ -126,7 +126,7 @@ fn to_json(project: &Project, deploy: &v1::Deploy) -> Value {
     })
 }
 
-fn to_text(project: &Project, deploy: &v1::Deploy) -> String {
+fn to_text(project: &ProjectName, deploy: &v1::Deploy) -> String {
     let pin = deploy.pinned_version.map(|number| format!("version {number}")).or(deploy.wanted.clone()).filter(|_| deploy.is_pinned);
     let rows = [
         ("project", Some(project.to_string())),
@@ -144,7 +144,7 @@ fn to_text(project: &Project, deploy: &v1::Deploy) -> String {
     lines.chain([last_lines(project, deploy, usize::MAX)]).collect()
 }
 
-fn last_lines(project: &Project, deploy: &v1::Deploy, most: usize) -> String {
+fn last_lines(project: &ProjectName, deploy: &v1::Deploy, most: usize) -> String {
     let lines: Vec<String> = deploy.fault.iter().flat_map(|fault| fault.log.lines()).map(|line| format!("  {}\n", plain(line))).collect();
     match &lines[lines.len().saturating_sub(most)..] {
         [] => String::new(),

@@ -1,7 +1,7 @@
 //! Runs the programs of a deploy, and keeps the end of what they say.
 
 use crate::terminal::message::ProgramError;
-use disco_model::projects::deploy::{LOG_BYTES_KEPT, Source, is_commit};
+use disco_model::projects::deploy::{DeploySource, LOG_BYTES_KEPT, is_commit};
 use futures_lite::{AsyncBufReadExt as _, AsyncReadExt as _, io::BufReader};
 use proto::with_timeout;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -36,7 +36,7 @@ impl Tail {
 }
 
 /// See scripts/builder/disco-git.
-pub fn git(source: &Source, arguments: &[&str]) -> Command {
+pub fn git(source: &DeploySource, arguments: &[&str]) -> Command {
     let mut command = Command::new("disco-git");
     command.args(arguments).env("HOME", HOME).env("DEPLOY_GIT", &source.git).env("DEPLOY_BRANCH", &source.branch);
     command.env("DEPLOY_HOST_KEYS", &source.host_keys).env("DEPLOY_CA", &source.ca);
@@ -47,7 +47,7 @@ pub fn git(source: &Source, arguments: &[&str]) -> Command {
 ///
 /// # Errors
 /// What git has said.
-pub async fn head(source: &Source) -> Result<String, ProgramError> {
+pub async fn head(source: &DeploySource) -> Result<String, ProgramError> {
     let mut said = Tail::default();
     let ended = with_timeout(POLL_MAX, run(git(source, &["head"]), Stdio::piped(), |line| said.push(line))).await;
     let ended = ended

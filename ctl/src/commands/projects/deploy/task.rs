@@ -9,7 +9,7 @@ use super::{
     webhook,
 };
 use crate::{
-    args::Global,
+    args::GlobalFlags,
     cluster::{access::Access, client::CallError},
     commands::session::ClusterSession,
     folder::context::Context,
@@ -21,7 +21,7 @@ use crate::{
 use async_io::Timer;
 use disco_model::{
     base::codec,
-    projects::deploy::{BRIEFING_VARIABLE, Briefing, Source},
+    projects::deploy::{BRIEFING_VARIABLE, DeployOrder, DeploySource},
 };
 use futures_lite::{FutureExt as _, future::pending};
 use proto::{
@@ -44,7 +44,7 @@ const POLL_AGAIN: Duration = Duration::from_secs(30);
 
 struct Follower {
     session: ClusterSession,
-    source: Source,
+    source: DeploySource,
     known: v1::Deploy,
     /// What the last poll has found.
     head: Option<String>,
@@ -101,10 +101,10 @@ pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
 
 impl Follower {
     fn new(out: Out, spawner: &Spawner) -> Result<Follower, Failure> {
-        let briefing = env::var(BRIEFING_VARIABLE).ok().and_then(|text| codec::decode::<Briefing>(&hex::decode(text).ok()?).ok());
+        let briefing = env::var(BRIEFING_VARIABLE).ok().and_then(|text| codec::decode::<DeployOrder>(&hex::decode(text).ok()?).ok());
         let briefing = briefing.ok_or_else(|| Failure::error("only the service of a cluster.deploy() can run this command"))?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(HOME).map_err(|e| Failure::error(CANNOT).caused_by(&e))?;
-        let global = Global { dir: Some(HOME.into()), ..Global::default() };
+        let global = GlobalFlags { dir: Some(HOME.into()), ..GlobalFlags::default() };
         Access::of_briefing(&briefing).write(&Context::new(&global)?)?;
         Ok(Follower {
             session: ClusterSession::open(&global, out, spawner)?,

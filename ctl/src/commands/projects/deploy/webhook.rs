@@ -4,7 +4,7 @@ use crate::{terminal::message::Failure, web};
 use async_channel::Sender;
 use disco_model::{
     network::public::PublicName,
-    projects::{deploy::WEBHOOK_VARIABLE, project::Project},
+    projects::{deploy::WEBHOOK_VARIABLE, project::ProjectName},
 };
 use disco_pki::sha256;
 use http_body_util::BodyExt as _;
@@ -24,7 +24,7 @@ const CALL_MAX: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The port cannot be opened.
-pub fn serve(project: &Project, spawner: &Spawner, calls: Sender<()>) -> Result<(), Failure> {
+pub fn serve(project: &ProjectName, spawner: &Spawner, calls: Sender<()>) -> Result<(), Failure> {
     let Ok(secret) = env::var(WEBHOOK_VARIABLE) else { return Ok(()) };
     // The time that it takes to compare digests says nothing about the secret.
     let expected = sha256(format!("{}/{}", PublicName::webhook(project).path, secret.trim()).as_bytes());

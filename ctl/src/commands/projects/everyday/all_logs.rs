@@ -2,7 +2,7 @@
 
 use super::selection;
 use crate::{
-    args::table::Logs,
+    args::table::LogsArgs,
     cluster::client::Client,
     commands::{services::logs, session::ClusterSession},
     terminal::message::{Exit, Failure},
@@ -10,7 +10,7 @@ use crate::{
 use disco_model::base::limits::LOG_STREAMS_MAX;
 use proto::Spawner;
 
-pub async fn run(mut session: ClusterSession, spawner: &Spawner, typed: &[String], wanted: Logs) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, spawner: &Spawner, typed: &[String], wanted: LogsArgs) -> Result<Exit, Failure> {
     let names = selection::names(&selection::status(&mut session, typed, false).await?);
     if names.is_empty() {
         return Err(selection::none());
@@ -23,7 +23,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, typed: &[String
     let (mut readers, mut is_whole) = (Vec::new(), true);
     for name in names {
         let session = ClusterSession { out, context: context.clone(), client: Client::open(&context, spawner)? };
-        let reader = logs::run(session, Logs { service: format!("/{name}"), ..wanted.clone() });
+        let reader = logs::run(session, LogsArgs { service: format!("/{name}"), ..wanted.clone() });
         let reader = async move { reader.await.inspect_err(|failure| out.complain(failure)) == Ok(Exit::Done) };
         if wanted.follow { readers.push(executor.spawn(reader)) } else { is_whole &= reader.await }
     }

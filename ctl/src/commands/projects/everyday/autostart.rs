@@ -2,7 +2,7 @@
 
 use super::prepare;
 use crate::{
-    args::{Global, table::Autostart},
+    args::{GlobalFlags, table::Autostart},
     folder::{context::Context, files::replace_file},
     terminal::{
         message::{Exit, Failure},
@@ -17,7 +17,7 @@ use std::{
     process::Command,
 };
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Autostart) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: Autostart) -> Result<Exit, Failure> {
     let context = Context::new(global)?.of_cluster();
     let unit = unit_of(&context).ok_or_else(|| {
         Failure::negative("this folder has no node on this machine")

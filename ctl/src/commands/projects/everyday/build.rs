@@ -2,7 +2,7 @@
 
 use super::prepare;
 use crate::{
-    args::{Global, table::Build},
+    args::{GlobalFlags, table::BuildArgs},
     cluster::local_images::send_changed,
     commands::{projects::plan, session::ClusterSession},
     folder::{context::Context, modules, modules::Modules},
@@ -14,7 +14,7 @@ use crate::{
 use proto::Spawner;
 use serde_json::json;
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Build) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: BuildArgs) -> Result<Exit, Failure> {
     let mut global = global.clone();
     global.compose.adjustments.named.clone_from(&wish.services);
     let first = Modules::collect(&Context::new(&global)?)?;

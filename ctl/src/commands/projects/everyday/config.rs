@@ -1,7 +1,7 @@
 //! `disco config`: checks the Compose files, and prints them as one. It needs no cluster.
 
 use crate::{
-    args::{Global, table::Config},
+    args::{GlobalFlags, table::ConfigOutput},
     compose::{Stack, config},
     folder::{call, context::Context, modules},
     terminal::{
@@ -11,7 +11,7 @@ use crate::{
 };
 use serde_json::Value;
 
-pub fn run(global: &Global, out: Out, wish: Config) -> Result<Exit, Failure> {
+pub fn run(global: &GlobalFlags, out: Out, wish: ConfigOutput) -> Result<Exit, Failure> {
     let mut global = global.clone();
     let context = Context::new(&global)?;
     if !modules::Modules::are_there(&context) && !global.compose.choose_files() {
@@ -30,12 +30,12 @@ pub fn run(global: &Global, out: Out, wish: Config) -> Result<Exit, Failure> {
             |(service, fields): (&String, &Value)| fields["image"].as_str().map_or_else(|| format!("{name}-{service}"), str::to_owned);
         let lines = |names: Vec<String>| names.into_iter().map(|name| name + "\n").collect();
         texts.push(match wish {
-            Config::Nothing => String::new(),
-            Config::Names(section) => lines(entries(section).map(|(name, _)| name.clone()).collect()),
-            Config::Images => lines(entries("services").map(image).collect()),
-            Config::Profiles => lines(profiles.iter().cloned().collect()),
-            Config::Yaml if !out.json => (if texts.is_empty() { "" } else { "---\n" }).to_owned() + &config::yaml(document),
-            Config::Yaml | Config::Json => format!("{document:#}\n"),
+            ConfigOutput::Nothing => String::new(),
+            ConfigOutput::Names(section) => lines(entries(section).map(|(name, _)| name.clone()).collect()),
+            ConfigOutput::Images => lines(entries("services").map(image).collect()),
+            ConfigOutput::Profiles => lines(profiles.iter().cloned().collect()),
+            ConfigOutput::Yaml if !out.json => (if texts.is_empty() { "" } else { "---\n" }).to_owned() + &config::yaml(document),
+            ConfigOutput::Yaml | ConfigOutput::Json => format!("{document:#}\n"),
         });
     }
     out.data(texts.concat()).map(|()| Exit::Done)

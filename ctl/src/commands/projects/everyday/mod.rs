@@ -16,7 +16,7 @@ mod watch;
 
 use crate::{
     args::{
-        Command, Global,
+        Command, GlobalFlags,
         table::{EverydayCommand, ServiceCommand},
     },
     commands::session::ClusterSession,
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Adds what Compose takes from its environment, and from the command.
-pub fn complete_flags(global: &mut Global, command: &Command) {
+pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
     use EverydayCommand::{Down, Ps};
     let name = std::env::var(PROJECT_NAME).ok().filter(|name| !name.is_empty() && global.compose.name.is_none());
     // A folder with a cluster of its own has named its stack for good.
@@ -43,7 +43,7 @@ pub fn complete_flags(global: &mut Global, command: &Command) {
 }
 
 /// As in Compose, these commands succeed in a folder that has never been started. `None`: this is another case.
-pub fn before_first_up(global: &Global, out: Out, command: &Command) -> Result<Option<Exit>, Failure> {
+pub fn before_first_up(global: &GlobalFlags, out: Out, command: &Command) -> Result<Option<Exit>, Failure> {
     use EverydayCommand::{Down, Kill, Ps, Pull, Rm, Stop};
     if !matches!(command, Command::Everyday(Down { .. } | Ps(_) | Stop { .. } | Pull { .. } | Rm { .. } | Kill { .. })) {
         return Ok(None);

@@ -1,7 +1,7 @@
 //! Gives a folder the scripts and the running cluster that `up`, `run` and `build` need.
 
 use crate::{
-    args::{Global, table::ComposeFiles},
+    args::{GlobalFlags, table::ComposeFiles},
     cluster::client::{Client, TimeLimits},
     commands::{
         cluster::bootstrap,
@@ -15,7 +15,7 @@ use crate::{
         modules,
         modules::Modules,
     },
-    project::{Project, take_over::Consent},
+    project::{Project, take_over::ConsentFlags},
     provider::{local, site_of},
     script::hooks::Script,
     terminal::{message::Failure, out::Out, prompt::ask},
@@ -24,7 +24,7 @@ use proto::Spawner;
 use std::{io::IsTerminal as _, time::Duration};
 
 /// `remembered`: the files that a new cluster.js imports. Returns whether the cluster is new.
-pub async fn cluster(global: &Global, out: Out, spawner: &Spawner, remembered: ComposeFiles, yes: bool) -> Result<bool, Failure> {
+pub async fn cluster(global: &GlobalFlags, out: Out, spawner: &Spawner, remembered: ComposeFiles, yes: bool) -> Result<bool, Failure> {
     let context = Context::new(global)?;
     if !context.is_for_machine() {
         write_script(global, &context, out, remembered, None)?;
@@ -62,7 +62,7 @@ pub async fn cluster(global: &Global, out: Out, spawner: &Spawner, remembered: C
         }
     }
     write_script(global, &context, out, ComposeFiles { at_localhost: true, ..remembered }, Some(project.name()))?;
-    let home = Global { dir: Some(machine.folder.clone()), compose: Default::default(), project: None, ..global.clone() };
+    let home = GlobalFlags { dir: Some(machine.folder.clone()), compose: Default::default(), project: None, ..global.clone() };
     if !machine.folder.join("client.js").exists() {
         let (files, _) = init::files(&home, "local")?;
         let text = files.into_iter().find(|(name, _)| *name == "client.js").map(|(_, text)| text).unwrap_or_default();
@@ -83,14 +83,20 @@ pub async fn cluster(global: &Global, out: Out, spawner: &Spawner, remembered: C
 }
 
 /// Writes a cluster.js for the Compose file if the folder has none. `on_machine`: its project on the machine's node.
-fn write_script(global: &Global, context: &Context, out: Out, mut given: ComposeFiles, on_machine: Option<&str>) -> Result<(), Failure> {
+fn write_script(
+    global: &GlobalFlags,
+    context: &Context,
+    out: Out,
+    mut given: ComposeFiles,
+    on_machine: Option<&str>,
+) -> Result<(), Failure> {
     if Modules::are_there(context) || global.compose.choose_files() {
         return Ok(());
     }
     if given.first.is_empty() {
         given.first = default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?;
     }
-    let global = Global { project: on_machine.map(str::to_owned).or(global.project.clone()), ..global.clone() };
+    let global = GlobalFlags { project: on_machine.map(str::to_owned).or(global.project.clone()), ..global.clone() };
     if global.project.is_none() {
         // It would replace the services of the first project.
         let failure = Failure::negative("this folder has a cluster, but no cluster.js");
@@ -110,7 +116,7 @@ pub async fn start(context: Context, out: Out, spawner: &Spawner, yes: bool) -> 
     }
     let is_unused = context.pushed()?.is_none() || context.cluster()?.is_none();
     let mut project = Project::open(context, out, spawner, site_of)?;
-    project.consent = Consent { yes, take_over: None };
+    project.consent = ConsentFlags { yes, take_over: None };
     if is_unused && !project.has_taken_over() && !project.is_restored() {
         return Ok(!bootstrap::run_scripts(project, false).await?.has_taken_over());
     }

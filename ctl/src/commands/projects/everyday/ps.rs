@@ -2,7 +2,7 @@
 
 use super::selection;
 use crate::{
-    args::table::Ps,
+    args::table::PsArgs,
     commands::{cluster::status::public, session::ClusterSession},
     render::{json, services::task_list},
     terminal::{
@@ -12,7 +12,7 @@ use crate::{
 };
 use proto::v1;
 
-pub async fn run(session: &mut ClusterSession, wish: &Ps) -> Result<Exit, Failure> {
+pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Failure> {
     let (quiet, stale, project, declared) = (wish.quiet, wish.stale, session.project()?, session.declared());
     let (mut status, out) = (selection::status(session, &wish.services, stale).await?, session.out);
     if !wish.states.is_empty() {

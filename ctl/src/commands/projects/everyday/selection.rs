@@ -5,10 +5,10 @@ use crate::{
     commands::{services::service::find, session::ClusterSession},
     folder::modules::Modules,
     render::services::name_of,
-    terminal::{message::Failure, meter::Meter},
+    terminal::{message::Failure, meter::ProgressBar},
 };
 use disco_model::{
-    projects::{deploy::service_of, project::Project},
+    projects::{deploy::service_of, project::ProjectName},
     services::service::single_of,
 };
 use proto::v1::{self, project_write::Change};
@@ -24,7 +24,7 @@ pub async fn status(session: &mut ClusterSession, typed: &[String], stale: bool)
         names.push(find(&status.services, &session.service_name(name).await?)?.name.clone());
     }
     // The service that deploys a project works for that one, though the first project declares it.
-    let deploys: Vec<String> = status.projects.iter().filter_map(|other| Some(service_of(&Project::parse(&other.name)?))).collect();
+    let deploys: Vec<String> = status.projects.iter().filter_map(|other| Some(service_of(&ProjectName::parse(&other.name)?))).collect();
     let files = session.context.call.flags.spares_orphans.then(|| Modules::collect(&session.context)).transpose()?;
     let is_in_files = |name: &str| files.as_ref().is_none_or(|files| files.stack_services.contains_key(&*project.short_name(name)));
     let is_own = |name: &String| project.owns(name) && single_of(name).is_none() && !deploys.contains(name) && is_in_files(name);
@@ -46,8 +46,8 @@ pub async fn change(
     names: &[String],
     change: fn(v1::ServiceNames) -> Change,
 ) -> Result<v1::WriteReply, Failure> {
-    let (mut projects, mut reply) = (BTreeMap::<Project, Vec<String>>::new(), v1::WriteReply::default());
-    names.iter().for_each(|name| projects.entry(Project::of(name)).or_default().push(name.clone()));
+    let (mut projects, mut reply) = (BTreeMap::<ProjectName, Vec<String>>::new(), v1::WriteReply::default());
+    names.iter().for_each(|name| projects.entry(ProjectName::of(name)).or_default().push(name.clone()));
     for (project, names) in projects {
         reply = session
             .client
@@ -69,7 +69,7 @@ pub fn is_cut_off(task: &v1::Task, status: &v1::Status) -> bool {
 /// Waits until `left` counts none of the tasks of `before`. That ends, because a node kills a task after its grace, or is lost.
 pub async fn until_ended(session: &mut ClusterSession, before: &v1::Status, left: impl Fn(&v1::Status) -> usize) -> Result<(), Failure> {
     let tasks = || before.services.iter().flat_map(|service| &service.tasks).filter(|task| may_run(task));
-    let (mut watch, meter, all) = (StatusWatch::default(), Meter::default(), tasks().count() as u64);
+    let (mut watch, meter, all) = (StatusWatch::default(), ProgressBar::default(), tasks().count() as u64);
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure("cannot see whether the tasks have ended"))?;
         if let left @ 1.. = left(status) {

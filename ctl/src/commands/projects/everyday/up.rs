@@ -3,12 +3,12 @@
 use super::{all_logs, build, prepare, ps, selection, start_stop, watch};
 use crate::{
     args::{
-        Global,
-        table::{Logs, Ps, Up},
+        GlobalFlags,
+        table::{LogsArgs, PsArgs, UpArgs},
     },
     cluster::{rollout, status_watch::StatusWatch},
     commands::{
-        projects::{apply, apply::Manner},
+        projects::{apply, apply::ApplyStyle},
         session::ClusterSession,
     },
     folder::{context::Context, modules::Modules},
@@ -19,7 +19,7 @@ use crate::{
         progress::Progress,
     },
 };
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use futures_lite::FutureExt as _;
 use proto::{
     Spawner,
@@ -33,7 +33,7 @@ const LOG_LINES: u32 = 100;
 /// How long the last lines of a task may take to arrive.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Result<Exit, Failure> {
+pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: UpArgs) -> Result<Exit, Failure> {
     let mut global = global.clone();
     if Modules::are_there(&Context::new(&global)?) || global.compose.choose_files() {
         global.compose.add(&wish.files);
@@ -58,7 +58,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
     // As with `disco bootstrap`, the first services of a cluster need no question.
     let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
     let asks = if wish.removes_orphans { apply::loses_data } else { is_weighty };
-    let manner = Manner { asks: if is_empty { |_| false } else { asks }, retries: true, ..Manner::default() };
+    let manner = ApplyStyle { asks: if is_empty { |_| false } else { asks }, retries: true, ..ApplyStyle::default() };
     let (waits, named) = (awaited.is_none(), wish.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?);
     let start = async {
         // A test that has ended begins anew. As an update, its failure would be taken back, and its old lines would show.
@@ -75,7 +75,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
             .map(|service| service.name.clone())
             .collect();
         selection::change(&mut session, &ended, Change::ServicesRemove).await?;
-        let applied = apply::run_with(&mut session, modules, Manner { waits, ..manner }, wish.yes || is_empty).await?;
+        let applied = apply::run_with(&mut session, modules, ApplyStyle { waits, ..manner }, wish.yes || is_empty).await?;
         let status = rollout::until_loaded(&mut session.client, &project, applied.index).await?;
         let is_chosen = |name: &str| applied.modules.concerns(&project.short_name(name));
         let is_due = |service: &&v1::Service| is_chosen(&service.name) && wish.recreates && has_same_tasks(service, &before);
@@ -95,7 +95,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
 
     let shown: Vec<String> = modules.scope.only.iter().cloned().collect();
     let follow = async || {
-        let wanted = Logs { follow: true, tail: Some(LOG_LINES), ..Logs::default() };
+        let wanted = LogsArgs { follow: true, tail: Some(LOG_LINES), ..LogsArgs::default() };
         if let Err(failure) = all_logs::run(open()?, spawner, &shown, wanted).await {
             out.say(format!("warning: {}", failure.in_one_line()));
         }
@@ -111,7 +111,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
         super::autostart::suggest(&session.context, out);
     }
     if !out.json {
-        ps::run(&mut session, &Ps::default()).await?;
+        ps::run(&mut session, &PsArgs::default()).await?;
     }
     if wish.watches {
         return watch::run(&open, &modules, wish.yes).or(follow_for_ever()).await;
@@ -124,7 +124,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
 }
 
 /// The folder's modules, with the scope of this command. `before`: the project's services.
-fn modules(session: &ClusterSession, wish: &Up, before: &v1::Status) -> Result<Modules, Failure> {
+fn modules(session: &ClusterSession, wish: &UpArgs, before: &v1::Status) -> Result<Modules, Failure> {
     let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
     for name in wish.scale.iter().map(|(name, _)| name).chain(&wish.exit_code_from) {
         modules.stack_service(name)?.ok_or_else(|| modules.no_service(name))?;
@@ -155,7 +155,12 @@ fn has_same_tasks(service: &v1::Service, before: &v1::Status) -> bool {
 }
 
 /// Returns the exit code of the service of `--exit-code-from`, or else of the first that ends. Jobs that others wait for do not count.
-async fn until_one_ends(mut session: ClusterSession, project: &Project, modules: &Modules, named: Option<String>) -> Result<Exit, Failure> {
+async fn until_one_ends(
+    mut session: ClusterSession,
+    project: &ProjectName,
+    modules: &Modules,
+    named: Option<String>,
+) -> Result<Exit, Failure> {
     let is_job = |name: &str| modules.needs.values().any(|needs| needs.jobs.contains(name));
     let mut watch = StatusWatch::default();
     loop {

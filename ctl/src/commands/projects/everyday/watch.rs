@@ -3,7 +3,7 @@
 use super::{selection, start_stop};
 use crate::{
     commands::{
-        projects::{apply, apply::Manner},
+        projects::{apply, apply::ApplyStyle},
         services::{cp, exec},
         session::ClusterSession,
     },
@@ -23,7 +23,7 @@ use std::{
 const INTERVAL: Duration = Duration::from_millis(300);
 
 /// The time of the last change and the size of each file.
-type Seen = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
+type FileStamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 type Open<'a> = &'a dyn Fn() -> Result<ClusterSession, Failure>;
 
 /// Follows `develop.watch`, or else sends the mounted files again. It does not end.
@@ -39,7 +39,7 @@ pub async fn run(open: Open<'_>, modules: &Modules, yes: bool) -> Result<Exit, F
     } else {
         "watching for edits; Ctrl-C leaves the services running"
     });
-    let look = |rules: Vec<WatchRule>| smol::unblock(move || rules.iter().map(files_of).collect::<Vec<Seen>>());
+    let look = |rules: Vec<WatchRule>| smol::unblock(move || rules.iter().map(files_of).collect::<Vec<FileStamps>>());
     let (mut before, mut pause) = (look(rules.clone()).await, INTERVAL);
     loop {
         async_io::Timer::after(pause).await;
@@ -58,8 +58,8 @@ pub async fn run(open: Open<'_>, modules: &Modules, yes: bool) -> Result<Exit, F
     }
 }
 
-fn files_of(rule: &WatchRule) -> Seen {
-    let (mut seen, mut open) = (Seen::new(), vec![rule.path.clone()]);
+fn files_of(rule: &WatchRule) -> FileStamps {
+    let (mut seen, mut open) = (FileStamps::new(), vec![rule.path.clone()]);
     while let Some(path) = open.pop() {
         let Ok(about) = fs::symlink_metadata(&path) else { continue };
         let inside = path.strip_prefix(&rule.path).unwrap_or(&path);
@@ -81,7 +81,7 @@ async fn follow(open: Open<'_>, first: &Modules, rule: &WatchRule, changed: Vec<
         if !rule.service.is_empty() {
             modules.choose(service, true);
         }
-        return apply::run_with(&mut session, modules, Manner { asks: is_weighty, ..Manner::default() }, yes).await.map(drop);
+        return apply::run_with(&mut session, modules, ApplyStyle { asks: is_weighty, ..ApplyStyle::default() }, yes).await.map(drop);
     }
     let status = selection::status(&mut session, &service, false).await?;
     for task in status.services.iter().flat_map(|service| &service.tasks).filter(|task| task.pid != 0).map(|task| format!("/{}", task.id)) {

@@ -1,6 +1,6 @@
 //! Completes what the user types in `disco repl`: JavaScript names, members of `cluster`, and names of services and nodes.
 
-use disco_model::projects::project::Project;
+use disco_model::projects::project::ProjectName;
 use proto::v1;
 
 /// The members of `cluster` that are available on the leader, which evaluates the expressions (see `disco.d.ts`).
@@ -11,15 +11,15 @@ const GLOBALS: [&str; 10] = ["Array", "ENV", "JSON", "Math", "Object", "await", 
 
 /// The names of this cluster's services and nodes.
 #[derive(Default)]
-pub struct Words {
+pub struct CompletionNames {
     services: Vec<String>,
     nodes: Vec<String>,
 }
 
-impl Words {
-    pub fn of(status: &v1::Status, project: &Project) -> Words {
+impl CompletionNames {
+    pub fn of(status: &v1::Status, project: &ProjectName) -> CompletionNames {
         let own = status.services.iter().filter(|service| project.owns(&service.name));
-        Words {
+        CompletionNames {
             services: own.map(|service| project.short_name(&service.name).into_owned()).collect(),
             nodes: status.nodes.iter().map(|n| n.name.clone()).collect(),
         }
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_word_is_completed_with_the_names_that_are_possible_there() {
-        let words = Words { services: vec!["web".into(), "worker".into()], nodes: vec!["n1".into(), "web-host".into()] };
+        let words = CompletionNames { services: vec!["web".into(), "worker".into()], nodes: vec!["n1".into(), "web-host".into()] };
         let table = [
             ("clu", 0, vec!["cluster"]),
             ("await cluster.no", 14, vec!["nodes()"]),
@@ -95,6 +95,6 @@ mod tests {
 
     #[test]
     fn a_cursor_inside_a_character_does_no_harm() {
-        assert_eq!(Words::default().complete("ü", 1).1, Vec::<String>::new());
+        assert_eq!(CompletionNames::default().complete("ü", 1).1, Vec::<String>::new());
     }
 }

@@ -13,8 +13,8 @@ use crate::{
     commands::session::ClusterSession,
     terminal::message::{Exit, Failure},
 };
-use complete::Words;
-use disco_model::projects::project::Project;
+use complete::CompletionNames;
+use disco_model::projects::project::ProjectName;
 use history::HistoryFile;
 use rustyline::{
     CompletionType, Config, Editor, Helper,
@@ -39,7 +39,7 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let leader = status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
     session.out.say(format!("cluster {}, leader {leader}; Tab completes, Ctrl-D ends", status.cluster));
     let mut history = HistoryFile::find();
-    let mut editor = editor(Words::of(&status, &project), history.lines()).map_err(|e| broken(&e))?;
+    let mut editor = editor(CompletionNames::of(&status, &project), history.lines()).map_err(|e| broken(&e))?;
     let mut variables = Variables::default();
     let prompt = format!("{}> ", crate::terminal::text::plain(&status.cluster));
     loop {
@@ -64,13 +64,13 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         history.add(&line);
         answer(&mut session, &project, &mut variables, &line).await?;
         if let (Ok(status), Some(helper)) = (session.client.status(true).await, editor.helper_mut()) {
-            helper.0 = Words::of(&status, &project);
+            helper.0 = CompletionNames::of(&status, &project);
         }
     }
 }
 
 /// Evaluates each line of standard input, up to the end of the input. Exits with 1 if any line failed.
-async fn batch(mut session: ClusterSession, project: &Project) -> Result<Exit, Failure> {
+async fn batch(mut session: ClusterSession, project: &ProjectName) -> Result<Exit, Failure> {
     let (mut exit, mut variables) = (Exit::Done, Variables::default());
     loop {
         let read = smol::unblock(|| {
@@ -93,7 +93,7 @@ async fn batch(mut session: ClusterSession, project: &Project) -> Result<Exit, F
 }
 
 /// Evaluates a line, and prints its value or its error. Returns `true` if the line was evaluated without an error.
-async fn answer(session: &mut ClusterSession, project: &Project, variables: &mut Variables, line: &str) -> Result<bool, Failure> {
+async fn answer(session: &mut ClusterSession, project: &ProjectName, variables: &mut Variables, line: &str) -> Result<bool, Failure> {
     let asked = variables.ask(line);
     let evaluated = evaluate(&mut session.client, project, &asked.text).await;
     let evaluated = match evaluated {
@@ -121,7 +121,7 @@ fn broken(error: &ReadlineError) -> Failure {
     Failure::error("cannot read from the terminal").caused_by(error)
 }
 
-fn editor(words: Words, lines: Vec<String>) -> rustyline::Result<Editor<Completion, MemHistory>> {
+fn editor(words: CompletionNames, lines: Vec<String>) -> rustyline::Result<Editor<Completion, MemHistory>> {
     let config = Config::builder().completion_type(CompletionType::List).max_history_size(history::LINES_MAX)?.build();
     let mut known = MemHistory::with_config(&config);
     for line in lines {
@@ -132,8 +132,8 @@ fn editor(words: Words, lines: Vec<String>) -> rustyline::Result<Editor<Completi
     Ok(editor)
 }
 
-/// Connects [`Words`] to rustyline.
-struct Completion(Words);
+/// Connects [`CompletionNames`] to rustyline.
+struct Completion(CompletionNames);
 
 impl Completer for Completion {
     type Candidate = String;

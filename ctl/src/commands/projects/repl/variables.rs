@@ -27,7 +27,7 @@ struct Variable {
 }
 
 /// A line in the form in which it is sent to the leader.
-pub struct Asked {
+pub struct PreparedLine {
     pub text: String,
     line: String,
     /// The variables that the line declares or changes. If there are none, the leader answers with the line's value. Otherwise the leader
@@ -45,7 +45,7 @@ pub struct Kept {
     pub note: Option<String>,
 }
 
-impl Asked {
+impl PreparedLine {
     /// Whether the leader's answer must be passed to [`Variables::keep`].
     pub fn declares(&self) -> bool {
         !self.names.is_empty()
@@ -53,7 +53,7 @@ impl Asked {
 }
 
 impl Variables {
-    pub fn ask(&self, line: &str) -> Asked {
+    pub fn ask(&self, line: &str) -> PreparedLine {
         let line = line.trim().trim_end_matches(';').to_owned();
         let tokens: Vec<Token> = Tokens::new(&line).collect();
         let declared = declared(&tokens);
@@ -72,14 +72,14 @@ impl Variables {
             }
         };
         let assigns = names.len() == 1 && matches!(tokens.get(1), Some(Token::Sign(_)));
-        Asked { text, line, names, assigns }
+        PreparedLine { text, line, names, assigns }
     }
 
     /// Stores the variables that a line has declared or changed, using the values in the leader's answer.
     ///
     /// # Errors
     /// The values are too long to be kept.
-    pub fn keep(&mut self, asked: &Asked, answer: &str) -> Result<Kept, String> {
+    pub fn keep(&mut self, asked: &PreparedLine, answer: &str) -> Result<Kept, String> {
         let names = asked.names.join(", ");
         let answer: Value = serde_json::from_str(answer).map_err(|_| format!("the value of {names} is too long to be kept"))?;
         let (kind, none) = (answer["$kind"].as_u64(), Map::new());

@@ -3,7 +3,7 @@
 use crate::logic::state::State;
 use disco_model::{
     base::{ids::NodeId, limits::WATCHDOG_MS},
-    cluster::{condition::Condition, node::NodeState},
+    cluster::{condition::NodeCondition, node::NodeState},
     problem::Problem,
 };
 use std::collections::BTreeMap;
@@ -11,15 +11,15 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default)]
 pub struct Conditions {
     /// No list is empty.
-    lists: BTreeMap<NodeId, Vec<Condition>>,
+    lists: BTreeMap<NodeId, Vec<NodeCondition>>,
     /// Since when each node has been unable to start tasks.
     broken_since: BTreeMap<NodeId, u64>,
 }
 
 impl Conditions {
     /// Returns the former list.
-    pub fn set(&mut self, node: NodeId, list: Vec<Condition>, now: u64) -> Vec<Condition> {
-        if list.iter().any(Condition::stops_tasks) {
+    pub fn set(&mut self, node: NodeId, list: Vec<NodeCondition>, now: u64) -> Vec<NodeCondition> {
+        if list.iter().any(NodeCondition::stops_tasks) {
             self.broken_since.entry(node).or_insert(now);
         } else {
             self.broken_since.remove(&node);
@@ -32,7 +32,7 @@ impl Conditions {
         self.broken_since.retain(|node, _| state.nodes.contains_key(node));
     }
 
-    pub(in crate::logic::plan) fn of(&self, node: NodeId) -> &[Condition] {
+    pub(in crate::logic::plan) fn of(&self, node: NodeId) -> &[NodeCondition] {
         self.lists.get(&node).map_or(&[], Vec::as_slice)
     }
 
@@ -48,8 +48,9 @@ impl Conditions {
     /// What a lost node has said last about its disks still counts, because it may be why the node is silent.
     pub(in crate::logic::plan) fn problems<'a>(&'a self, state: &'a State) -> impl Iterator<Item = Problem> + 'a {
         state.nodes.values().flat_map(|node| {
-            let counts =
-                |one: &&Condition| node.state != NodeState::Lost || matches!(one, Condition::DiskFull { .. } | Condition::DiskFails { .. });
+            let counts = |one: &&NodeCondition| {
+                node.state != NodeState::Lost || matches!(one, NodeCondition::DiskFull { .. } | NodeCondition::DiskFails { .. })
+            };
             self.of(node.id).iter().filter(counts).filter_map(|one| one.clone().problem(node.name.clone()))
         })
     }

@@ -4,7 +4,7 @@
 //! A node is considered unreachable only after the second failure that counts, unless it has just joined.
 
 use crate::logic::state::State;
-use disco_model::{base::ids::NodeId, cluster::node::NodeRecord, io::Obstacle};
+use disco_model::{base::ids::NodeId, cluster::node::NodeRecord, io::UnreachableCause};
 use std::collections::BTreeMap;
 
 /// How long the leader waits before it tests a node again after a successful connection attempt.
@@ -19,14 +19,14 @@ const NO_WAY_BACK_MS: u64 = 15_000;
 
 /// Which nodes this leader can connect to, and which of them can connect back.
 #[derive(Clone, Debug, Default)]
-pub struct Reach {
-    known: BTreeMap<NodeId, Known>,
+pub struct Reachability {
+    known: BTreeMap<NodeId, NodeReachability>,
     /// The nodes that cannot reach the leader at its address, and since when.
     no_way_back: BTreeMap<NodeId, u64>,
 }
 
 #[derive(Clone, Debug)]
-struct Known {
+struct NodeReachability {
     /// The tested address.
     address: String,
     tested_at: u64,
@@ -34,28 +34,34 @@ struct Known {
     is_reached: bool,
     /// The time of the first failure that was recorded after the last success.
     failed_since: Option<u64>,
-    obstacle: Option<Obstacle>,
+    obstacle: Option<UnreachableCause>,
     /// True if some other call to the node has failed since the last attempt to connect.
     is_doubted: bool,
 }
 
 /// The result of an attempt to connect to a node.
 #[derive(Clone, Debug)]
-pub struct Attempt {
+pub struct ConnectAttempt {
     pub address: String,
     /// `None`: the attempt has succeeded.
-    pub obstacle: Option<Obstacle>,
+    pub obstacle: Option<UnreachableCause>,
     /// Whether the node has just joined. One failure is then enough; otherwise the status would show the node as healthy until the
     /// second attempt.
     pub is_new: bool,
 }
 
-impl Reach {
+impl Reachability {
     /// Records the result of an attempt. `heard_at`: when the node last sent a message.
-    pub fn tested(&mut self, node: NodeId, attempt: Attempt, heard_at: u64, now: u64) {
-        let Attempt { address, obstacle, is_new } = attempt;
-        let new =
-            || Known { address: address.clone(), tested_at: now, is_reached: false, failed_since: None, obstacle: None, is_doubted: false };
+    pub fn tested(&mut self, node: NodeId, attempt: ConnectAttempt, heard_at: u64, now: u64) {
+        let ConnectAttempt { address, obstacle, is_new } = attempt;
+        let new = || NodeReachability {
+            address: address.clone(),
+            tested_at: now,
+            is_reached: false,
+            failed_since: None,
+            obstacle: None,
+            is_doubted: false,
+        };
         let known = self.known.entry(node).or_insert_with(new);
         if known.address != address {
             *known = new();
@@ -100,7 +106,7 @@ impl Reach {
     }
 
     /// Why the leader cannot connect to the node, and since when; `None` if no such failure is known.
-    pub fn obstacle(&self, node: &NodeRecord) -> Option<(Obstacle, u64)> {
+    pub fn obstacle(&self, node: &NodeRecord) -> Option<(UnreachableCause, u64)> {
         let known = self.known.get(&node.id).filter(|known| known.address == node.address)?;
         Some((known.obstacle?, known.failed_since?))
     }
@@ -125,19 +131,19 @@ mod tests {
 
     const NODE: NodeId = NodeId(2);
 
-    fn attempt(obstacle: Option<Obstacle>) -> Attempt {
-        Attempt { address: "a:1".into(), obstacle, is_new: false }
+    fn attempt(obstacle: Option<UnreachableCause>) -> ConnectAttempt {
+        ConnectAttempt { address: "a:1".into(), obstacle, is_new: false }
     }
 
-    fn failures(reach: &mut Reach, times: &[(u64, u64)]) {
+    fn failures(reach: &mut Reachability, times: &[(u64, u64)]) {
         for (now, heard_at) in times {
-            reach.tested(NODE, attempt(Some(Obstacle::NoConnection)), *heard_at, *now);
+            reach.tested(NODE, attempt(Some(UnreachableCause::NoConnection)), *heard_at, *now);
         }
     }
 
     #[test]
     fn a_node_counts_as_unreachable_only_after_two_failures() {
-        let mut reach = Reach::default();
+        let mut reach = Reachability::default();
         reach.tested(NODE, attempt(None), 0, 0);
         failures(&mut reach, &[(10_000, 9_500)]);
         assert!(reach.is_reached(NODE));
@@ -149,21 +155,21 @@ mod tests {
 
     #[test]
     fn a_new_leader_does_not_trust_its_first_failure() {
-        let mut reach = Reach::default();
+        let mut reach = Reachability::default();
         failures(&mut reach, &[(10_000, 9_990)]);
         assert_eq!(reach.known[&NODE].obstacle, None);
     }
 
     #[test]
     fn a_new_node_counts_as_unreachable_after_one_failure() {
-        let mut reach = Reach::default();
-        reach.tested(NODE, Attempt { is_new: true, ..attempt(Some(Obstacle::NoConnection)) }, 9_990, 10_000);
-        assert_eq!(reach.known[&NODE].obstacle, Some(Obstacle::NoConnection));
+        let mut reach = Reachability::default();
+        reach.tested(NODE, ConnectAttempt { is_new: true, ..attempt(Some(UnreachableCause::NoConnection)) }, 9_990, 10_000);
+        assert_eq!(reach.known[&NODE].obstacle, Some(UnreachableCause::NoConnection));
     }
 
     #[test]
     fn a_node_that_has_stopped_does_not_count_as_unreachable() {
-        let mut reach = Reach::default();
+        let mut reach = Reachability::default();
         reach.tested(NODE, attempt(None), 0, 0);
         failures(&mut reach, &[(10_000, 9_000), (12_000, 9_000), (14_000, 9_000), (16_000, 15_900)]);
         assert!(reach.is_reached(NODE), "a node that has just returned should still count as reached");

@@ -9,11 +9,11 @@
 //! it reaches that address.
 
 use super::{reachability::ALIVE_WITHIN_MS, voters};
-use crate::logic::plan::{Call, CallKey, Decision, PlanInput};
+use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
 use disco_model::{
     base::{address_range::is_private_caller, ids::NodeId},
     cluster::node::{NodeRecord, Role},
-    io::Obstacle,
+    io::UnreachableCause,
     problem::Problem,
 };
 use std::{collections::BTreeMap, net::SocketAddr};
@@ -25,7 +25,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         // The reports of an heir may be waiting at the addresses of managers that are gone.
         let is_wanted = is_there || !node.seated && voters::may_inherit(input, node);
         if is_wanted && input.observed.reach().is_due(node, now) && input.observed.may_call(CallKey::Test(node.id), now) {
-            decisions.push(Decision::Call(Call::Test { node: node.id }));
+            decisions.push(Decision::Call(PlannedCall::Test { node: node.id }));
         }
     }
 }
@@ -95,9 +95,9 @@ impl PlanInput<'_> {
         let me = self.state.nodes.get(&self.me).map_or("the leader", |me| me.name.as_str());
         let (node, leader, address) = (node.name.clone(), me.to_owned(), node.address.clone());
         Some(match obstacle {
-            Obstacle::NoConnection => Problem::NodeUnreachable { node, leader, address },
-            Obstacle::OtherNode => Problem::NodeAddressWrong { node, leader, address },
-            Obstacle::LargePackets => Problem::NodeLosesLargePackets { node, leader, address },
+            UnreachableCause::NoConnection => Problem::NodeUnreachable { node, leader, address },
+            UnreachableCause::OtherNode => Problem::NodeAddressWrong { node, leader, address },
+            UnreachableCause::LargePackets => Problem::NodeLosesLargePackets { node, leader, address },
         })
     }
 }

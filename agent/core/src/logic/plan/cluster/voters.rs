@@ -18,8 +18,8 @@
 
 use super::{manager_score, reachability::ALIVE_WITHIN_MS, upgrade};
 use crate::logic::{
-    plan::{Call, CallKey, Decision, PlanInput, machines::node_count},
-    raft::Change,
+    plan::{CallKey, Decision, PlanInput, PlannedCall, machines::node_count},
+    raft::MembershipChange,
 };
 use disco_model::{
     base::{
@@ -107,7 +107,7 @@ fn leave_joint(input: &PlanInput) -> Option<Decision> {
     let my_seat = input.state.nodes.get(&input.me).and_then(|n| n.member);
     let stays = |member: &MemberId| input.membership.voters.contains(member);
     if my_seat.as_ref().is_some_and(stays) {
-        return Some(Decision::Change(Change::LeaveJoint));
+        return Some(Decision::Change(MembershipChange::LeaveJoint));
     }
     let successor = input.membership.voters.iter().copied().find(|member| (input.caught_up)(*member));
     successor.map(Decision::Transfer)
@@ -279,17 +279,17 @@ fn transfer_leadership(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<D
     decisions.extend(successor.map(Decision::Transfer));
 }
 
-fn next_change(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decision>) -> Option<Change> {
+fn next_change(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decision>) -> Option<MembershipChange> {
     let group = input.membership;
     // First, every chosen node gets a seat and becomes at least a learner.
     for node in chosen.all().filter(|n| input.can_take_part(n)) {
         match node.member {
             None => decisions.push(Decision::Propose(Command::MemberAssign(node.id))),
             Some(member) if group.contains(member) || node.seated => {}
-            Some(member) if input.observed.is_added(member) => return Some(Change::AddLearner(member)),
+            Some(member) if input.observed.is_added(member) => return Some(MembershipChange::AddLearner(member)),
             Some(member) => {
                 if input.observed.may_call(CallKey::AddMember(member), input.now.mono) {
-                    decisions.push(Decision::Call(Call::AddMember { node: node.id, member }));
+                    decisions.push(Decision::Call(PlannedCall::AddMember { node: node.id, member }));
                 }
             }
         }
@@ -309,10 +309,10 @@ fn next_change(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decision>
             return None;
         }
         let (learners, remove) = leaves.into_iter().partition(|m| chosen.wants(*m));
-        return Some(Change::Joint { voters: joins, learners, remove });
+        return Some(MembershipChange::Joint { voters: joins, learners, remove });
     }
     if joins.is_empty() && leaves.is_empty() {
-        return group.learners.iter().copied().find(|m| !chosen.wants(*m)).map(Change::RemoveLearner);
+        return group.learners.iter().copied().find(|m| !chosen.wants(*m)).map(MembershipChange::RemoveLearner);
     }
     None
 }
@@ -349,7 +349,7 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
         if input.observed.is_removed_member(member) {
             decisions.push(Decision::Propose(Command::MemberClear(node.id)));
         } else if input.is_alive(node) && input.observed.may_call(CallKey::RemoveMember(member), input.now.mono) {
-            decisions.push(Decision::Call(Call::RemoveMember { node: node.id, member }));
+            decisions.push(Decision::Call(PlannedCall::RemoveMember { node: node.id, member }));
         }
     }
 }

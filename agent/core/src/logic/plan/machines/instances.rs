@@ -4,7 +4,7 @@
 //! decision to launch a machine is a command in the log. The launch has an operation id, so any leader may repeat the provider call. If
 //! a cloud makes a second machine for it, that machine is ended.
 
-use crate::logic::plan::{Call, CallKey, Decision, Found, Pace, PlanInput, volumes::disks};
+use crate::logic::plan::{CallKey, Decision, ListedInstance, PlanInput, PlannedCall, ProviderPolling, volumes::disks};
 use disco_model::{
     base::{ids::OperationId, limits::LAUNCH_RETRY_MAX_MS},
     cluster::node::NodeState,
@@ -14,7 +14,7 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// The intervals at which the leader asks the provider for its list of machines, if `Pace` allows it. `ALERT` applies if
+/// The intervals at which the leader asks the provider for its list of machines, if `ProviderPolling` allows it. `ALERT` applies if
 /// something is suspicious, and `URGENT` applies if a node is unreachable.
 const DESCRIBE_ALERT_MS: u64 = 1_000;
 const DESCRIBE_URGENT_MS: u64 = 100;
@@ -46,7 +46,7 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
 /// Records the provider's answer in the state, for the next leader and for users.
 fn record_what_was_found(input: &PlanInput, instance: &InstanceRecord, decisions: &mut Vec<Decision>) {
     let Some(found) = input.observed.found(instance.operation) else { return };
-    let Found { id, address, state, problem, .. } = found;
+    let ListedInstance { id, address, state, problem, .. } = found;
     // The cluster has abandoned the launch, and the provider never answered the launch call. If the provider does not list the machine
     // either, assume that the machine was never created.
     let never_made = found.unlisted && instance.id.is_none() && is_settled(input, instance);
@@ -76,7 +76,7 @@ pub(super) fn may_repeat(input: &PlanInput, instance: &InstanceRecord) -> bool {
 
 fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions: &mut Vec<Decision>) {
     let operation = instance.operation;
-    let mut call = |call: Call| {
+    let mut call = |call: PlannedCall| {
         if input.observed.may_call(call.key(), input.now.mono) {
             decisions.push(Decision::Call(call));
         }
@@ -87,22 +87,23 @@ fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions:
             input.observed.found(operation).is_some_and(|found| found.id.is_some() || found.state == Some(InstanceState::Failed));
         // A script's cloud may not recognize a repeated launch. So wait until an earlier call has arrived, and its machine is listed.
         let observed = input.observed;
-        let is_early = observed.pace == Pace::Script && !observed.launches.is_last_call(operation, input.now.mono, observed.since);
+        let is_early =
+            observed.pace == ProviderPolling::Script && !observed.launches.is_last_call(operation, input.now.mono, observed.since);
         let is_wanted = instance.desired != InstanceDesired::Terminated && !input.state.destroying;
         if is_wanted && may_repeat(input, instance) && !answered && !is_early {
-            call(Call::Launch(operation));
+            call(PlannedCall::Launch(operation));
         }
         return;
     };
     match (instance.desired, instance.state) {
         (InstanceDesired::Running, InstanceState::Stopped) if disks::delays_start(input, instance) => {}
-        (InstanceDesired::Running, InstanceState::Stopped) if !input.state.destroying => call(Call::Start { operation, id }),
-        (InstanceDesired::Stopped, InstanceState::Running | InstanceState::Pending) => call(Call::Stop { operation, id }),
+        (InstanceDesired::Running, InstanceState::Stopped) if !input.state.destroying => call(PlannedCall::Start { operation, id }),
+        (InstanceDesired::Stopped, InstanceState::Running | InstanceState::Pending) => call(PlannedCall::Stop { operation, id }),
         (InstanceDesired::Terminated, _) => {
             // Terminate the machine only after `cluster/voters.rs` has removed its node from the Raft group and from the cluster.
             let still_in = instance.node.is_some_and(|n| input.state.nodes.contains_key(&n));
             if !still_in {
-                call(Call::Terminate { operation, id });
+                call(PlannedCall::Terminate { operation, id });
             }
         }
         _ => {}
@@ -114,7 +115,7 @@ fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions:
 /// most of its managers.
 fn end_strays(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for (operation, id) in input.observed.strays().iter().filter(|(operation, _)| is_stray(input, operation)) {
-        let call = Call::Terminate { operation: *operation, id: id.clone() };
+        let call = PlannedCall::Terminate { operation: *operation, id: id.clone() };
         if input.observed.may_call(call.key(), input.now.mono) {
             decisions.push(Decision::Call(call));
         }
@@ -126,8 +127,12 @@ fn end_twins(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let is_other = |(operation, id): &&(OperationId, String)| {
         input.state.instances.get(operation).and_then(|instance| instance.id.as_ref()).is_some_and(|kept| kept != id)
     };
-    let calls =
-        input.observed.twins().iter().filter(is_other).map(|(operation, id)| Call::EndTwin { operation: *operation, id: id.clone() });
+    let calls = input
+        .observed
+        .twins()
+        .iter()
+        .filter(is_other)
+        .map(|(operation, id)| PlannedCall::EndTwin { operation: *operation, id: id.clone() });
     decisions.extend(calls.filter(|call| input.observed.may_call(call.key(), input.now.mono)).take(1).map(Decision::Call));
 }
 
@@ -164,7 +169,7 @@ fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let first = input.observed.since + if is_blind { 0 } else { SUSPICIOUS_SILENCE_MS.min(every_ms) };
     let due = input.observed.described_at().map_or(first, |at| at + every_ms);
     if input.now.mono >= due {
-        decisions.push(Decision::Call(Call::Describe));
+        decisions.push(Decision::Call(PlannedCall::Describe));
     }
 }
 
@@ -183,7 +188,7 @@ fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
     let Some(node) = instance.node.and_then(|n| input.state.nodes.get(&n)) else { return paced(input, DESCRIBE_ALERT_MS, 0) };
     let (pace, heard_at) = (input.observed.pace, input.observed.heard_at(node.id));
     // DNS records wait for the public address, and the next calm list is minutes away.
-    if pace == Pace::Script && input.observed.found(instance.operation).is_none_or(|found| found.public_address.is_none()) {
+    if pace == ProviderPolling::Script && input.observed.found(instance.operation).is_none_or(|found| found.public_address.is_none()) {
         return paced(input, DESCRIBE_ALERT_MS, 0);
     }
     if node.id == input.me {

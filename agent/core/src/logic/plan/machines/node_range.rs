@@ -10,7 +10,7 @@ use super::{
 use crate::logic::{
     plan::{
         Decision, PlanInput,
-        services::{placement::FreeCapacity, rollout::Unplaced, task_status::is_over},
+        services::{placement::FreeCapacity, rollout::UnplacedReplicas, task_status::is_over},
         volumes::disks,
     },
     state::State,
@@ -31,7 +31,7 @@ const DRAIN_MS_MAX: u64 = 600_000;
 /// How long visitors may still come to a node that has left the DNS records.
 const DNS_CACHED_MS: u64 = 120_000;
 
-pub(in crate::logic::plan) fn decide(input: &PlanInput, unplaced: &Unplaced, decisions: &mut Vec<Decision>) {
+pub(in crate::logic::plan) fn decide(input: &PlanInput, unplaced: &UnplacedReplicas, decisions: &mut Vec<Decision>) {
     let state = input.state;
     let range = state.settings.nodes.filter(|_| input.has_provider && !state.destroying && state.waits_for_nodes().is_none());
     let change = match (range, state.retiring.map(|node| state.nodes.get(&node))) {
@@ -43,7 +43,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, unplaced: &Unplaced, dec
     decisions.extend(change.map(Command::Load).map(Decision::Propose));
 }
 
-fn resize(input: &PlanInput, range: NodeRange, unplaced: &Unplaced) -> Option<LoadChange> {
+fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> Option<LoadChange> {
     let (state, from, present) = (input.state, input.state.desired_nodes, present(input) as u32);
     let set = |to: u32, why: &str| (to != from).then(|| LoadChange::Nodes { from, to, why: why.into() });
     if from < range.min || from > range.max.max(present) {
@@ -73,7 +73,7 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &Unplaced) -> Option<Lo
     (looked_at == input.now.mono && is_calm && needed.peak.highest() < open).then(retire)?.map(LoadChange::Retire)
 }
 
-fn finish_retiring(input: &PlanInput, range: NodeRange, node: &NodeRecord, unplaced: &Unplaced) -> Option<LoadChange> {
+fn finish_retiring(input: &PlanInput, range: NodeRange, node: &NodeRecord, unplaced: &UnplacedReplicas) -> Option<LoadChange> {
     let (state, present, waited_ms) = (input.state, present(input) as u32, input.in_state_ms(node));
     let is_short = shortage(state, unplaced).is_some();
     let is_empty = tasks_on(state, node.id).next().is_none();
@@ -111,7 +111,7 @@ fn may_end(input: &PlanInput, range: NodeRange, node: &NodeRecord) -> bool {
 
 /// A service whose tasks find no room but would fit on a new machine, and how many machines all such tasks need. The newest machine stands
 /// for the new ones.
-fn shortage<'a>(state: &'a State, unplaced: &Unplaced) -> Option<(&'a str, u32)> {
+fn shortage<'a>(state: &'a State, unplaced: &UnplacedReplicas) -> Option<(&'a str, u32)> {
     let waiting = unplaced.keys().filter_map(|name| state.services.get(name)).map(|service| (service, homeless(state, service)));
     let waiting: Vec<_> = waiting.filter(|(_, tasks)| *tasks > 0).collect();
     let model = waiting.first().and_then(|_| open_machines(state).max_by_key(|node| node.joined_ms))?.id;
@@ -152,7 +152,7 @@ fn homeless(state: &State, service: &ServiceRecord) -> usize {
     if missing > 0 && suits() && !is_tied() && !waits() { missing } else { 0 }
 }
 
-pub(in crate::logic::plan) fn problem(input: &PlanInput, unplaced: &Unplaced) -> Option<Problem> {
+pub(in crate::logic::plan) fn problem(input: &PlanInput, unplaced: &UnplacedReplicas) -> Option<Problem> {
     let range = input.state.settings.nodes.filter(|range| present(input) >= range.max as usize)?;
     let (service, _) = shortage(input.state, unplaced)?;
     let is_coming = input.state.machines().any(|machine| is_awaited(input, machine));

@@ -8,7 +8,7 @@ const QUIET_PARTS: u64 = 4;
 
 /// What a list costs with this node's provider.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Pace {
+pub enum ProviderPolling {
     /// Nothing: the machines are processes.
     #[default]
     Free,
@@ -18,25 +18,25 @@ pub enum Pace {
     Script,
 }
 
-impl Pace {
+impl ProviderPolling {
     /// The pause while every machine is as it should be.
     pub(super) fn calm_ms(self) -> u64 {
-        if self == Pace::Script { 300_000 } else { 15_000 }
+        if self == ProviderPolling::Script { 300_000 } else { 15_000 }
     }
 
     pub(super) fn least_ms(self) -> u64 {
         match self {
-            Pace::Free => 0,
-            Pace::Cloud => 1_000,
-            Pace::Script => 5_000,
+            ProviderPolling::Free => 0,
+            ProviderPolling::Cloud => 1_000,
+            ProviderPolling::Script => 5_000,
         }
     }
 
     /// The pause for a reason that asks for a list every `wanted_ms`, when nothing has happened for `quiet_ms`.
     pub(super) fn alert_ms(self, wanted_ms: u64, quiet_ms: u64) -> u64 {
         match self {
-            Pace::Free => wanted_ms,
-            Pace::Cloud | Pace::Script => (quiet_ms / QUIET_PARTS).clamp(self.least_ms(), 30_000),
+            ProviderPolling::Free => wanted_ms,
+            ProviderPolling::Cloud | ProviderPolling::Script => (quiet_ms / QUIET_PARTS).clamp(self.least_ms(), 30_000),
         }
     }
 }

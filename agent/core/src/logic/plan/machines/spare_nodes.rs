@@ -2,7 +2,7 @@
 
 use crate::logic::{
     plan::{
-        peak::Peak,
+        peak::RecentPeak,
         services::{placement::FreeCapacity, task_status::is_over},
     },
     state::State,
@@ -12,7 +12,7 @@ use disco_model::{
     cluster::node::NodeRecord,
     machines::{instance::InstanceDesired, load::NodeRange},
     services::{
-        service::{Replicas, Reserve, RestartPolicy},
+        service::{Replicas, Reservation, RestartPolicy},
         task::TaskRecord,
     },
 };
@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct MachinesNeeded {
-    pub(in crate::logic::plan) peak: Peak,
+    pub(in crate::logic::plan) peak: RecentPeak,
     /// When the state was last looked at, and its range and its number of machines that took tasks then.
     pub(in crate::logic::plan) known: Option<(u64, NodeRange, u32)>,
 }
@@ -80,7 +80,7 @@ fn move_tasks<'a>(state: &'a State, node: NodeId, room: &mut FreeCapacity<'a>) -
     let mut targets = Vec::new();
     for task in tasks_on(state, node).filter(|task| task.wanted) {
         let spec = state.spec_of(task)?;
-        let follows_its_owner = spec.network_owner().is_some() && spec.reserved() == Reserve::default();
+        let follows_its_owner = spec.network_owner().is_some() && spec.reserved() == Reservation::default();
         if spec.replicas != Replicas::EveryNode && (spec.schedule.is_some() || spec.restart.policy == RestartPolicy::Never) {
             return None;
         }

@@ -1,6 +1,6 @@
 //! Remembers which machine has the cluster's public address, according to the provider's answers to this leader.
 
-use disco_model::machines::instance::Attached;
+use disco_model::machines::instance::AddressLocation;
 
 /// The leader asks the provider again after this long, because an administrator may have moved the address by hand.
 const ASK_AGAIN_MS: u64 = 300_000;
@@ -8,17 +8,17 @@ const ASK_AGAIN_MS: u64 = 300_000;
 const SETTLES_MS: u64 = 5_000;
 
 #[derive(Clone, Debug, Default)]
-pub struct Attachment {
+pub struct AddressAttachment {
     /// The provider's newest answer, and its time.
-    known: Option<(Attached, u64)>,
+    known: Option<(AddressLocation, u64)>,
     /// When the provider first gave the answer that is now in `known`.
     moved_at: Option<u64>,
     /// Why the newest call failed. The call might have moved the address despite failing.
     failure: Option<String>,
 }
 
-impl Attachment {
-    pub fn succeeded(&mut self, attached: Attached, now: u64) {
+impl AddressAttachment {
+    pub fn succeeded(&mut self, attached: AddressLocation, now: u64) {
         if self.known.as_ref().is_none_or(|(known, _)| *known != attached) {
             self.moved_at = Some(now);
         }

@@ -7,7 +7,7 @@
 use super::{dns, renewal_advice::ROUND_MS};
 use crate::logic::{
     kinds,
-    plan::{Call, Decision, PlanInput, State, observations::CallKey},
+    plan::{Decision, PlanInput, PlannedCall, State, observations::CallKey},
 };
 use disco_model::{
     base::{codec, limits::ORDER_MS_MAX},
@@ -44,11 +44,11 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
     let (own, hosts): (Vec<&str>, Vec<&str>) = state.public_hosts().into_iter().partition(|name| state.own_certificate(name).is_some());
     if let Some(name) = own.into_iter().find(|name| input.observed.order_due(name) <= input.now.mono && is_unread(state, name, now_ms)) {
-        return decisions.push(Decision::Call(Call::Certificate(CertificateStep::Read(name.to_owned()))));
+        return decisions.push(Decision::Call(PlannedCall::Certificate(CertificateStep::Read(name.to_owned()))));
     }
     let Some(authority) = input.authority.filter(|_| !hosts.is_empty()) else { return };
     if state.acme_account().is_none() {
-        return decisions.push(Decision::Call(Call::Certificate(CertificateStep::MakeAccount)));
+        return decisions.push(Decision::Call(PlannedCall::Certificate(CertificateStep::MakeAccount)));
     }
     let none = CertificateRecord::default();
     let stays_until = |name: &str, at_ms: u64| {
@@ -73,7 +73,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let Some((_, step)) = due.filter_map(|(due, name)| Some((due, step(name)?))).min_by_key(|(due, _)| *due) else {
         let lasting = hosts.into_iter().filter(|name| stays_until(name, now_ms + ROUND_MS));
         let next = input.observed.advice.next(lasting, input.observed.since, input.now.mono);
-        return decisions.extend(next.map(|name| Decision::Call(Call::Certificate(CertificateStep::Ask(name.into())))));
+        return decisions.extend(next.map(|name| Decision::Call(PlannedCall::Certificate(CertificateStep::Ask(name.into())))));
     };
     let too_old = |name: &String| {
         let order = state.certificate(name)?.order.as_ref()?;
@@ -82,7 +82,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     };
     decisions.push(match &step {
         CertificateStep::Continue(name) if let Some(command) = too_old(name) => Decision::Propose(command),
-        _ => Decision::Call(Call::Certificate(step)),
+        _ => Decision::Call(PlannedCall::Certificate(step)),
     });
 }
 

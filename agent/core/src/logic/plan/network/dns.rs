@@ -5,7 +5,7 @@
 //!
 //! The name in the option `seeds` is treated alike, but leads to the managers.
 
-use crate::logic::plan::{Call, Decision, PlanInput, observations::CallKey};
+use crate::logic::plan::{Decision, PlanInput, PlannedCall, observations::CallKey};
 use core::net::IpAddr;
 use disco_model::{
     cluster::node::{NodeRecord, NodeState},
@@ -43,7 +43,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         (Some(name), _) => Some(command(name, false)),
         // Add the name to the state before creating its records, so that a later leader can remove them.
         (None, Some(name)) if !known.contains(name) && !state.is_published_by_function(name) => Some(command(name, true)),
-        (None, Some(name)) => Some(Decision::Call(Call::Dns { name: name.to_owned(), addresses: target(name) })),
+        (None, Some(name)) => Some(Decision::Call(PlannedCall::Dns { name: name.to_owned(), addresses: target(name) })),
         (None, None) => None,
     });
 }

@@ -1,10 +1,10 @@
 //! The DNS records of public names, as this leader has set them since its term began.
 
-use crate::logic::plan::{State, retries::Tries};
+use crate::logic::plan::{State, retries::RetryBackoff};
 use core::net::IpAddr;
 use disco_model::{
     network::dns::{DnsProvider, ROUTE53},
-    projects::{project::Project, secret::SecretName},
+    projects::{project::ProjectName, secret::SecretName},
 };
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ const REPEAT_MS: u64 = 3_600_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct DnsRecords {
-    by_name: BTreeMap<String, OfName>,
+    by_name: BTreeMap<String, NameRecords>,
     made: Made,
 }
 
@@ -23,10 +23,10 @@ pub struct DnsRecords {
 type Made = (Option<DnsProvider>, u64, Option<String>);
 
 #[derive(Clone, Debug, Default)]
-struct OfName {
+struct NameRecords {
     /// The addresses that were last set for the name, and when they were set.
     addresses: Option<(Vec<IpAddr>, u64)>,
-    tries: Tries,
+    tries: RetryBackoff,
     /// Why the last try failed.
     failure: Option<String>,
 }
@@ -36,7 +36,7 @@ impl DnsRecords {
     /// in cluster.js that sets DNS records. Then all records must be set again.
     pub(in crate::logic::plan) fn watch(&mut self, state: &State) -> bool {
         let secret = if state.settings.dns == Some(DnsProvider::Provider) { disco_model::projects::secret::PROVIDER } else { ROUTE53 };
-        let login = state.source_of(&SecretName::new(Project::FIRST, secret));
+        let login = state.source_of(&SecretName::new(ProjectName::FIRST, secret));
         let made = (state.settings.dns, state.script.applied, login);
         let is_same = self.made == made;
         let is_known = |name: &String| state.dns_names.as_ref().is_some_and(|names| names.contains(name));
@@ -65,7 +65,7 @@ impl DnsRecords {
     pub fn set(&mut self, name: &str, addresses: Vec<IpAddr>, outcome: Result<(), String>, now: u64) {
         let records = self.by_name.entry(name.to_owned()).or_default();
         match outcome {
-            Ok(()) => *records = OfName { addresses: Some((addresses, now)), ..OfName::default() },
+            Ok(()) => *records = NameRecords { addresses: Some((addresses, now)), ..NameRecords::default() },
             Err(why) => {
                 records.tries.not_before = now + records.tries.fail(WAIT_MS_MAX);
                 // After a failure, it is not known which records the provider has.

@@ -4,7 +4,7 @@
 //! leader changes. The plan only lists the suitable machines. The provider knows which machine has the address, and moves the address if
 //! that machine is not in the list.
 
-use crate::logic::plan::{Call, CallKey, Decision, PlanInput};
+use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
 use disco_model::{
     cluster::node::{NodeRecord, NodeState},
     machines::instance::{InstanceDesired, InstanceState, ProviderView, parameter},
@@ -18,7 +18,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
     let ids = suitable_machines(input);
     if !ids.is_empty() && !input.observed.attachment.is_among(&ids, input.now.mono) {
-        decisions.push(Decision::Call(Call::Attach { ids, address: address.clone() }));
+        decisions.push(Decision::Call(PlannedCall::Attach { ids, address: address.clone() }));
     }
 }
 

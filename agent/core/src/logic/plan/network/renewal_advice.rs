@@ -10,14 +10,14 @@ const FIRST_ROUND_AFTER_MS: u64 = 3_600_000;
 pub(super) const ROUND_MS: u64 = 6 * 3_600_000;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Advice {
+pub(crate) struct RenewalAdvice {
     /// When the newest round began, and the last name that was asked about in it.
     round: Option<(u64, String)>,
     /// The names whose certificates should be renewed now, each with the end of that certificate.
     urgent: BTreeMap<String, u64>,
 }
 
-impl Advice {
+impl RenewalAdvice {
     /// The next one of `names` to ask about. They must be sorted. `since`: when this node became the leader.
     pub(in crate::logic::plan) fn next<'a>(&self, mut names: impl Iterator<Item = &'a str>, since: u64, now: u64) -> Option<&'a str> {
         match &self.round {

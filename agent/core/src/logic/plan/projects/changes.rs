@@ -11,7 +11,7 @@ use disco_model::{
     projects::{
         builds::GIVES,
         plan_line::PlannedChange,
-        project::Project,
+        project::ProjectName,
         script::{Declaration, ModuleSet},
         secret::SecretName,
     },
@@ -19,7 +19,7 @@ use disco_model::{
         service::{Replicas, ServiceSpec, single_of},
         service_record::ServiceRecord,
     },
-    volumes::{backup_options::Backups, local_volumes::Merge},
+    volumes::{backup_options::BackupOptions, local_volumes::VolumeMerge},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ type Differences = Vec<(String, String)>;
 /// Compares a project's declaration with the state. The cluster's options, the services and the keys are matched by name. The names in
 /// `declaration` must be full names, which include the project's name. `set` is the version that declares it, and `is_return` says
 /// whether a rollback has chosen that version.
-pub fn changes(state: &State, project: &Project, declaration: &Declaration, set: &ModuleSet, is_return: bool) -> Vec<PlannedChange> {
+pub fn changes(state: &State, project: &ProjectName, declaration: &Declaration, set: &ModuleSet, is_return: bool) -> Vec<PlannedChange> {
     let secrets = &state.secret_changes(project, set, is_return);
     let mut changes = Vec::new();
     let short = |name: &str| project.short_name(name).into_owned();
@@ -93,7 +93,7 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
         changes.push(PlannedChange::ServiceRemoved { service: short(name), tasks, lost: kept.lost_with(name) });
     }
     changes.extend(exposure::secrets(state, project, declaration, set, secrets));
-    for Merge { from, into, below, .. } in &merges {
+    for VolumeMerge { from, into, below, .. } in &merges {
         changes.push(PlannedChange::VolumeMerged { volume: short(from), into: short(into), below: below.clone() });
     }
     for (key, value) in &declaration.keys {
@@ -106,7 +106,7 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
             }
         }
     }
-    let usual = Backups::default();
+    let usual = BackupOptions::default();
     let before = state.script_of(project).and_then(|script| script.backups.as_deref()).unwrap_or(&usual);
     let after = declaration.backups.as_deref().unwrap_or(&usual);
     if let Some(bucket) = after.own_bucket().filter(|bucket| project.is_first() && before.own_bucket() != Some(bucket)) {
@@ -158,7 +158,7 @@ fn relinked(state: &State, name: &str, next: &ServiceSpec) -> Option<String> {
 }
 
 /// The project's volumes that no declared service uses.
-fn unused_volumes<'a>(state: &'a State, project: &Project, declaration: &Declaration) -> impl Iterator<Item = &'a str> {
+fn unused_volumes<'a>(state: &'a State, project: &ProjectName, declaration: &Declaration) -> impl Iterator<Item = &'a str> {
     let own = state.volumes().map(|(name, _)| name).filter(|name| !name.starts_with('/') && project.owns(name));
     let used: BTreeSet<&str> = declaration.services.values().flat_map(ServiceSpec::data).collect();
     own.filter(move |name| !used.contains(name))
@@ -166,7 +166,14 @@ fn unused_volumes<'a>(state: &'a State, project: &Project, declaration: &Declara
 
 /// Warns if the service gets a new, empty volume while an existing volume is no longer used. This often means that the user has changed the
 /// volume's name by mistake.
-fn empty_volumes(state: &State, project: &Project, service: &str, spec: &ServiceSpec, unused: &[&str], merges: &[Merge]) -> Option<String> {
+fn empty_volumes(
+    state: &State,
+    project: &ProjectName,
+    service: &str,
+    spec: &ServiceSpec,
+    unused: &[&str],
+    merges: &[VolumeMerge],
+) -> Option<String> {
     let continued = state.donor(service, spec).into_iter().flat_map(|(_, mounts)| mounts).filter_map(|mount| mount.source.volume());
     let filled: Vec<&str> = continued.chain(merges.iter().map(|merge| merge.into.as_str())).collect();
     let new = spec.data().filter(|name| !name.starts_with('/') && state.volume(name).is_none() && !filled.contains(name));

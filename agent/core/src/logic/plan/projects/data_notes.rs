@@ -2,7 +2,7 @@
 
 use crate::logic::{
     kinds,
-    state::{Prospect, State},
+    state::{State, UpdateCopyPlan},
 };
 use disco_model::{
     base::{
@@ -10,17 +10,17 @@ use disco_model::{
         limits::COPY_UNASKED_BYTES_MAX,
         units::{duration, size},
     },
-    projects::{project::Project, script::Declaration},
-    services::container::{ContainerSpec, Filling, Mount, MountSource, contains},
-    volumes::{image_volumes, local_volumes::Merge},
+    projects::{project::ProjectName, script::Declaration},
+    services::container::{ContainerSpec, Mount, MountContent, MountSource, contains},
+    volumes::{image_volumes, local_volumes::VolumeMerge},
 };
 use std::collections::BTreeMap;
 
 pub(in crate::logic::plan) struct KeptData<'a> {
     state: &'a State,
-    project: &'a Project,
+    project: &'a ProjectName,
     declaration: &'a Declaration,
-    merges: &'a [Merge],
+    merges: &'a [VolumeMerge],
     /// See `State::check_together`.
     nodes: BTreeMap<String, NodeId>,
 }
@@ -28,9 +28,9 @@ pub(in crate::logic::plan) struct KeptData<'a> {
 impl<'a> KeptData<'a> {
     pub(in crate::logic::plan) fn new(
         state: &'a State,
-        project: &'a Project,
+        project: &'a ProjectName,
         declaration: &'a Declaration,
-        merges: &'a [Merge],
+        merges: &'a [VolumeMerge],
     ) -> KeptData<'a> {
         KeptData { state, project, declaration, merges, nodes: state.check_together(project, declaration).unwrap_or_default() }
     }
@@ -83,20 +83,20 @@ impl<'a> KeptData<'a> {
     }
 
     /// Says whether the volume is copied before the new image starts on it.
-    fn copy_first(&self, volume: &str, prospect: Prospect) -> String {
+    fn copy_first(&self, volume: &str, prospect: UpdateCopyPlan) -> String {
         let last = self.state.volume(volume).and_then(|volume| self.state.current_copy(volume.number)?.1.facts);
         let pause = last.map(|last| format!(" (the last pause was {})", duration(last.paused_ms))).unwrap_or_default();
         let (volume, large) = (self.project.short_volume_name(volume), size(COPY_UNASKED_BYTES_MAX));
         let why_not = match prospect {
-            Prospect::Promised => return format!("volume `{volume}` is copied first{pause}"),
-            Prospect::Tried => return format!("volume `{volume}` is copied first{pause}, but the update goes on if that fails"),
-            Prospect::First => {
+            UpdateCopyPlan::Promised => return format!("volume `{volume}` is copied first{pause}"),
+            UpdateCopyPlan::Tried => return format!("volume `{volume}` is copied first{pause}, but the update goes on if that fails"),
+            UpdateCopyPlan::First => {
                 return format!("volume `{volume}` is copied first, but the update goes on if that first copy fails or is above {large}");
             }
-            Prospect::Off => "its `backup` is off",
-            Prospect::NoPlace => "there is no other node or bucket for a copy",
-            Prospect::NodeAway => "its node or disk is away",
-            Prospect::Large => "a large first copy would take too long",
+            UpdateCopyPlan::Off => "its `backup` is off",
+            UpdateCopyPlan::NoPlace => "there is no other node or bucket for a copy",
+            UpdateCopyPlan::NodeAway => "its node or disk is away",
+            UpdateCopyPlan::Large => "a large first copy would take too long",
         };
         format!("volume `{volume}` is not copied first: {why_not}")
     }
@@ -118,7 +118,7 @@ impl<'a> KeptData<'a> {
             let volume = mount.source.volume().filter(|volume| before.is_none_or(|before| !before.volumes().any(|old| old == *volume)))?;
             let volume = self.project.short_name(volume);
             match (&mount.source, mount.part()) {
-                _ if mount.filling == Some(Filling::OfImage) => {
+                _ if mount.filling == Some(MountContent::OfImage) => {
                     Some(format!("the image's VOLUME {} is the volume `{volume}` (`image_volumes: false` does without)", mount.path))
                 }
                 (MountSource::Local(files), Some(part)) if part.root != files.written_path() || mount.read_only => {
@@ -135,7 +135,7 @@ impl<'a> KeptData<'a> {
 
     /// Says so if the container no longer reaches the files of such a volume.
     fn left_behind(&self, old: &Mount, container: &ContainerSpec) -> Option<String> {
-        let is_implied = old.filling == Some(Filling::OfImage) || matches!(old.source, MountSource::Local(_));
+        let is_implied = old.filling == Some(MountContent::OfImage) || matches!(old.source, MountSource::Local(_));
         let volume = old.source.volume().filter(|volume| is_implied && !self.merges.iter().any(|merge| merge.from == *volume))?;
         let is_file = |mount: &Mount| mount.part().is_some_and(|part| part.is_file);
         let same = container.mounts.iter().find(|mount| mount.source.as_declared() == old.source.as_declared());

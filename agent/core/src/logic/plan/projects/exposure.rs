@@ -1,13 +1,13 @@
 //! The parts of a plan about what crosses a border: what a service gets of its node, what is open to the world, and secrets.
 
-use crate::logic::state::{SecretChanges, SetBy, State};
+use crate::logic::state::{SecretChanges, SecretOrigin, State};
 use disco_model::{
     machines::node_image::is_volunteer,
     network::open_port::OpenPort,
     projects::{
-        deploy::Source,
+        deploy::DeploySource,
         plan_line::PlannedChange,
-        project::Project,
+        project::ProjectName,
         script::{Declaration, ModuleSet},
     },
     services::service::ServiceSpec,
@@ -15,12 +15,12 @@ use disco_model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a service can reach or can be reached by, beyond an ordinary container of its stack. Leaves out what it has already.
-pub(super) fn gained(project: &Project, old: Option<&ServiceSpec>, new: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
+pub(super) fn gained(project: &ProjectName, old: Option<&ServiceSpec>, new: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
     let had = old.map(|old| crossings(project, old, set)).unwrap_or_default();
     crossings(project, new, set).into_iter().filter(|words| !had.contains(words)).map(|words| format!("it {words}")).collect()
 }
 
-fn crossings(project: &Project, spec: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
+fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
     let ports = spec.ports.iter().filter(|port| !port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
     let names = spec.public.iter().flat_map(|public| &public.names);
     let names =
@@ -45,7 +45,7 @@ fn crossings(project: &Project, spec: &ServiceSpec, set: &ModuleSet) -> Vec<Stri
         ("reads the secret", secrets.collect::<BTreeSet<_>>().into_iter().map(|name| format!("`{name}`")).collect()),
     ];
     let lists = lists.into_iter().filter(|(_, items)| !items.is_empty()).map(|(words, items)| format!("{words} {}", items.join(", ")));
-    let deploys = spec.deploy.as_deref().into_iter().map(|Source { project, git, allow, .. }| {
+    let deploys = spec.deploy.as_deref().into_iter().map(|DeploySource { project, git, allow, .. }| {
         format!("deploys project `{project}` from {git} and grants it {allow}: whoever can push there gets root on the node that builds")
     });
     deploys.chain(spec.node_rights().iter().map(ToString::to_string)).chain(lists).collect()
@@ -65,7 +65,7 @@ fn ranges(ports: impl Iterator<Item = OpenPort>) -> Vec<String> {
 /// One line for each stack whose secrets change.
 pub(in crate::logic::plan) fn secrets(
     state: &State,
-    project: &Project,
+    project: &ProjectName,
     declaration: &Declaration,
     set: &ModuleSet,
     changes: &SecretChanges,
@@ -86,7 +86,7 @@ pub(in crate::logic::plan) fn secrets(
             None => line.added.push(name.clone()),
             Some(known) => {
                 line.changed.push(name.clone());
-                line.by_hand.extend((known.set_by == Some(SetBy::Hand)).then(|| name.clone()));
+                line.by_hand.extend((known.set_by == Some(SecretOrigin::Hand)).then(|| name.clone()));
             }
         }
     }
@@ -112,7 +112,7 @@ pub(in crate::logic::plan) fn secrets(
 }
 
 /// Warns of links that lead to no service. They are no error, because a hook or another project may add the service later.
-pub(crate) fn dead_links(state: &State, project: &Project, declaration: &Declaration) -> Vec<String> {
+pub(crate) fn dead_links(state: &State, project: &ProjectName, declaration: &Declaration) -> Vec<String> {
     let exists = |target: &String| {
         if project.owns(target) { declaration.services.contains_key(target) } else { state.services.contains_key(target) }
     };
@@ -128,7 +128,7 @@ pub(crate) fn dead_links(state: &State, project: &Project, declaration: &Declara
 }
 
 /// Names the services whose protected routes can be bypassed.
-pub(crate) fn unprotected_ports(project: &Project, declaration: &Declaration) -> Vec<String> {
+pub(crate) fn unprotected_ports(project: &ProjectName, declaration: &Declaration) -> Vec<String> {
     let warning = |(name, spec): (&String, &ServiceSpec)| {
         let (protected, name) = (spec.protected_ports(), project.short_name(name));
         let port = spec.ports.iter().filter(|port| !port.udp && !port.is_local()).find(|port| protected.contains(&port.port))?;
@@ -142,7 +142,7 @@ pub(crate) fn unprotected_ports(project: &Project, declaration: &Declaration) ->
 }
 
 /// Names the services that stay on a volunteer's node only because their volume is there.
-pub(crate) fn on_volunteers(state: &State, project: &Project, declaration: &Declaration) -> Vec<String> {
+pub(crate) fn on_volunteers(state: &State, project: &ProjectName, declaration: &Declaration) -> Vec<String> {
     let note = |(name, spec): (&String, &ServiceSpec)| {
         let node = |volume| state.nodes.get(&state.volume(volume)?.node).filter(|node| is_volunteer(node));
         let (volume, node) = spec.data().find_map(|volume| Some((volume, node(volume)?)))?;
@@ -160,7 +160,7 @@ pub(crate) fn on_volunteers(state: &State, project: &Project, declaration: &Decl
 /// Warns of the parts of a stored version that a rollback does not bring back.
 pub(crate) fn not_restored(
     state: &State,
-    project: &Project,
+    project: &ProjectName,
     declaration: &Declaration,
     set: &ModuleSet,
     secrets: &SecretChanges,

@@ -6,14 +6,14 @@ use crate::logic::{
 };
 use disco_model::{
     base::{limits::HOLD_MS, units::duration},
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     services::{service::ServiceSpec, task::TaskState},
 };
 use std::cell::LazyCell;
 
 /// Warns of updates that leave a service without a task, that let two tasks write to one volume, or that start an earlier image on data
 /// that a later one has had.
-pub(crate) fn interruptions(state: &State, project: &Project, declaration: &Declaration, secrets: &SecretChanges) -> Vec<String> {
+pub(crate) fn interruptions(state: &State, project: &ProjectName, declaration: &Declaration, secrets: &SecretChanges) -> Vec<String> {
     let (room, mut warnings) = (LazyCell::new(|| FreeCapacity::new(state)), Vec::new());
     for (name, spec) in &declaration.services {
         let (Some(service), short) = (state.services.get(name), project.short_name(name)) else { continue };

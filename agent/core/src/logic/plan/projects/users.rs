@@ -6,7 +6,7 @@
 use crate::logic::plan::PlanInput;
 use disco_model::{
     cluster::node::{NodeRecord, NodeState, TaskUsers},
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     query::UserChange,
     services::service::{ServiceSpec, USER_SHARED},
 };
@@ -30,7 +30,7 @@ pub fn note(input: &PlanInput) -> Option<String> {
 }
 
 /// The project's services that will run as a different Unix user, and the absolute paths in their declarations.
-pub fn user_changes(input: &PlanInput, project: &Project, declaration: &Declaration) -> Vec<UserChange> {
+pub fn user_changes(input: &PlanInput, project: &ProjectName, declaration: &Declaration) -> Vec<UserChange> {
     let known = declaration.services.iter().filter(|(name, spec)| spec.user.is_none() && input.state.services.contains_key(*name));
     let change = |(name, spec): (&String, &ServiceSpec)| {
         let runs_on = |node: &&NodeRecord| input.state.tasks_of(name).any(|task| task.wanted && task.node == node.id);

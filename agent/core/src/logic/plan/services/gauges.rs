@@ -3,12 +3,12 @@
 //! More tasks need two measurements in a row. Fewer tasks need a margin, during all of `down_after`. What was not measured counts as
 //! needed: the time before this leader, and nodes that do not answer.
 
-use crate::logic::{plan::peak::Peak, state::State};
+use crate::logic::{plan::peak::RecentPeak, state::State};
 use disco_model::{
     base::{ids::NodeId, units::cores},
     cluster::node::{NodeRecord, NodeState},
     machines::{
-        load::{Counters, ReplicaRange},
+        load::{LoadCounters, ReplicaRange},
         node_image::is_volunteer,
     },
     services::{
@@ -23,10 +23,10 @@ const MARGIN_PERCENT: u64 = 80;
 /// A node is named in the status when this many measurements in a row have lacked it.
 const SILENT_AFTER: u32 = 4;
 
-type Reading = BTreeMap<NodeId, Counters>;
+type Reading = BTreeMap<NodeId, LoadCounters>;
 
 #[derive(Clone, Debug, Default)]
-pub struct Gauges {
+pub struct LoadGauges {
     pub(super) measured_at: Option<u64>,
     /// Has only the tasks that were running: a program that starts is busy without any load.
     last: Reading,
@@ -37,7 +37,7 @@ pub struct Gauges {
 pub(in crate::logic::plan) struct Gauge {
     /// By the last two measurements.
     needs: [u32; 2],
-    peak: Peak,
+    peak: RecentPeak,
     /// The range and the number of tasks at the last measurement.
     known: Option<(ReplicaRange, u32)>,
     /// The last measurement, for people.
@@ -55,15 +55,15 @@ pub(super) fn measured_nodes(state: &State) -> impl Iterator<Item = &NodeRecord>
     state.nodes.values().filter(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
 }
 
-impl Gauges {
+impl LoadGauges {
     pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
         if self.measured_at.is_some() && following(state).next().is_none() {
-            *self = Gauges::default();
+            *self = LoadGauges::default();
         }
     }
 
     /// `reading` lacks the nodes that have not answered.
-    pub fn measured(&mut self, state: &State, mut reading: BTreeMap<NodeId, Counters>, now: u64) {
+    pub fn measured(&mut self, state: &State, mut reading: BTreeMap<NodeId, LoadCounters>, now: u64) {
         let runs = |task: &TaskRecord| task.seen.state == TaskState::Running;
         reading.values_mut().for_each(|counters| counters.busy_us.retain(|task, _| state.tasks.get(task).is_some_and(runs)));
         let mut before = std::mem::take(&mut self.services);
@@ -94,7 +94,7 @@ impl Gauge {
         }
         if let Some(each) = range.requests {
             // A volunteer gets no visitors, whatever it says.
-            let milli = |counters: &Counters| Some(counters.requests.get(&service.name).map_or(0, |count| count.saturating_mul(1_000)));
+            let milli = |counters: &LoadCounters| Some(counters.requests.get(&service.name).map_or(0, |count| count.saturating_mul(1_000)));
             let rates = || measured_nodes(state).filter(|node| !is_volunteer(node)).map(|node| per_second(readings, node.id, milli));
             let rate = rates().flatten().fold(0, u64::saturating_add);
             // One node may get all visitors.
@@ -129,7 +129,7 @@ impl Gauge {
 }
 
 /// `None`: a reading lacks the counter, or it has begun again.
-fn per_second(readings: [&Reading; 2], node: NodeId, counter: impl Fn(&Counters) -> Option<u64>) -> Option<u64> {
+fn per_second(readings: [&Reading; 2], node: NodeId, counter: impl Fn(&LoadCounters) -> Option<u64>) -> Option<u64> {
     let (old, new) = (readings[0].get(&node)?, readings[1].get(&node)?);
     counter(new)?.checked_sub(counter(old)?)?.saturating_mul(1_000).checked_div(new.at_ms.checked_sub(old.at_ms)?)
 }

@@ -10,7 +10,7 @@ use crate::logic::{
 use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
     cluster::node::NodeState,
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
         migration::{Migration, migrated_by, migration_name},
         service_record::{Rollout, ServiceRecord},
@@ -56,7 +56,7 @@ pub(in crate::logic::plan) fn failure(input: &PlanInput, service: &ServiceRecord
     let why = input.state.services.get(&job).map_or(Some("it was interrupted".into()), |job| end_of(input, job))?;
     Some(match input.state.tasks_of(&job).next() {
         Some(_) => {
-            let (why, job) = (bounded(&why, EVENT_TEXT_BYTES_MAX / 2), Project::of(&job).short_name(&job));
+            let (why, job) = (bounded(&why, EVENT_TEXT_BYTES_MAX / 2), ProjectName::of(&job).short_name(&job));
             // The job's start has brought the edits into the common volume.
             let edited = service.completed_spec().and_then(|old| service.spec().edited_folder(old));
             let edited =
@@ -70,7 +70,7 @@ pub(in crate::logic::plan) fn failure(input: &PlanInput, service: &ServiceRecord
 /// Says so if the service waits for the migration of another one.
 pub(super) fn of_another(state: &State, service: &ServiceRecord) -> Option<String> {
     let other = state.awaited_migration(service)?;
-    Some(format!("it waits for `update.before` of {}, which has the same image", Project::of(other).short_name(other)))
+    Some(format!("it waits for `update.before` of {}, which has the same image", ProjectName::of(other).short_name(other)))
 }
 
 /// Says so if the service waits for a migration of which nobody knows whether it still runs.

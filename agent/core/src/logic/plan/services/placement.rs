@@ -18,10 +18,10 @@ use disco_model::{
         limits::TASKS_PER_NODE_MAX,
         units::{cores, size},
     },
-    cluster::{condition::Condition, node::NodeRecord},
-    projects::project::Project,
+    cluster::{condition::NodeCondition, node::NodeRecord},
+    projects::project::ProjectName,
     services::{
-        service::{PortSpec, Reserve, ServiceSpec},
+        service::{PortSpec, Reservation, ServiceSpec},
         service_record::Rollout,
         task::{TaskRecord, TaskState},
     },
@@ -120,7 +120,7 @@ impl<'a> FreeCapacity<'a> {
         lacks_port
             || self.observed.is_some_and(|observed| {
                 observed.failed_starts.avoids(service, node, observed.now)
-                    || observed.conditions.of(node).iter().any(Condition::is_system_disk_full)
+                    || observed.conditions.of(node).iter().any(NodeCondition::is_system_disk_full)
             })
     }
 
@@ -300,7 +300,7 @@ impl<'a> FreeCapacity<'a> {
         let nodes: BTreeSet<NodeId> =
             self.state.joinable(owner).filter(|task| Some(task.version) == newest).map(|task| task.node).collect();
         let fit: Vec<&Slot> = all.filter(|s| nodes.contains(&s.node.id)).collect();
-        let owner = Project::of(owner).short_name(owner);
+        let owner = ProjectName::of(owner).short_name(owner);
         if fit.is_empty() { Err(format!("it needs the network of {owner}, which runs on no suitable node")) } else { Ok(fit) }
     }
 
@@ -400,7 +400,7 @@ impl<'a> FreeCapacity<'a> {
             return Err(format!("no node's `disk` has room for the `size` of its volumes ({name} lacks {})", size(*bytes)));
         }
         let reserved = spec.reserved();
-        if reserved != Reserve::default() || !spec.may_overlap() {
+        if reserved != Reservation::default() || !spec.may_overlap() {
             fit.retain(|s| !s.is_unclear);
             if fit.is_empty() {
                 return Err("tasks of a removed service have not ended yet on the nodes with enough room".into());

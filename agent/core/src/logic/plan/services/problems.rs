@@ -2,7 +2,7 @@
 
 use super::{
     migrations,
-    rollout::Unplaced,
+    rollout::UnplacedReplicas,
     schedules,
     task_status::{bound, is_over, trouble},
 };
@@ -20,7 +20,7 @@ use disco_model::{
 };
 
 /// The services that do not run as declared.
-pub(in crate::logic::plan) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Vec<Problem>) {
+pub(in crate::logic::plan) fn problems(input: &PlanInput, unplaced: &UnplacedReplicas, problems: &mut Vec<Problem>) {
     problems.extend(input.state.port_problems());
     problems.extend(input.state.rollback_problems());
     // Skip the services that `disco run` creates, because that command reports their problems itself.

@@ -18,14 +18,14 @@ const STEADY_MS: u64 = 15_000;
 const FORGIVEN_AFTER_MS: u64 = 32 * STEADY_MS;
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::logic::plan) struct Steadiness {
+pub(in crate::logic::plan) struct NodeStability {
     /// For each node: since when this leader has seen it take tasks, and how often it has stopped doing so.
     nodes: BTreeMap<NodeId, (Option<u64>, u32)>,
     /// For each service: when one of its tasks was last stopped before it had run, although no update was under way.
     failed_at: BTreeMap<String, u64>,
 }
 
-impl Steadiness {
+impl NodeStability {
     pub(in crate::logic::plan) fn watch(&mut self, state: &State, is_broken: impl Fn(NodeId) -> bool, now: u64) {
         self.failed_at.retain(|_, at| now < *at + FORGIVEN_AFTER_MS);
         for task in state.tasks.values().filter(|task| !task.wanted && !task.started && state.is_present(task.node)) {

@@ -1,14 +1,14 @@
 //! `replicas: { min, max }`: asks for measurements, and sets the number of tasks that `gauges.rs` has found.
 
 use super::gauges::{following, measured_nodes};
-use crate::logic::plan::{Call, CallKey, Decision, PlanInput};
+use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
 use disco_model::{command::Command, machines::load::LoadChange, problem::Problem};
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let (state, gauges, now) = (input.state, &input.observed.gauges, input.now.mono);
     let Some(every_ms) = following(state).map(|(_, range)| (range.down_after_ms / 10).clamp(1_000, 10_000)).min() else { return };
     if gauges.measured_at.is_none_or(|at| at + every_ms <= now) && input.observed.may_call(CallKey::Measure, now) {
-        decisions.push(Decision::Call(Call::Measure(measured_nodes(state).map(|node| (node.id, node.address.clone())).collect())));
+        decisions.push(Decision::Call(PlannedCall::Measure(measured_nodes(state).map(|node| (node.id, node.address.clone())).collect())));
     }
     for (service, range) in following(state) {
         let Some(gauge) = gauges.services.get(&service.name) else { continue };

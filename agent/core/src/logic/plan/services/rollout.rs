@@ -49,18 +49,18 @@ const COMMANDS_PER_PLAN: usize = 256;
 const ENDING: &str = "the task that it replaces has not ended yet";
 
 /// Why copies are missing, by service.
-pub type Unplaced = BTreeMap<String, Vec<String>>;
+pub type UnplacedReplicas = BTreeMap<String, Vec<String>>;
 
-pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
+pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedReplicas {
     plan_services(input, decisions)
 }
 
 /// Why copies are missing now. This runs the whole plan for services, which is expensive.
-pub fn unplaced(input: &PlanInput) -> Unplaced {
+pub fn unplaced(input: &PlanInput) -> UnplacedReplicas {
     plan_services(input, &mut Vec::new())
 }
 
-fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
+fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedReplicas {
     let full = decisions.len() + COMMANDS_PER_PLAN;
     forget_old_tasks(input, decisions);
     decisions.truncate(full);
@@ -69,7 +69,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
         decisions.extend(tasks.into_iter().map(|task| Decision::Propose(Command::TaskStop(task.number))));
     }
     let mut room = FreeCapacity::observed(input);
-    let mut unplaced = Unplaced::new();
+    let mut unplaced = UnplacedReplicas::new();
     // The services of which this plan stops a task.
     let mut taken_out = BTreeSet::new();
     if input.state.destroying {

@@ -10,7 +10,7 @@ use disco_model::{
     command::Command,
     problem::Problem,
     services::{
-        schedule::{RUNS_AT_ONCE_MAX, Runs},
+        schedule::{RUNS_AT_ONCE_MAX, ScheduledRuns},
         service_record::{Rollout, ServiceRecord},
         task::TaskRecord,
     },
@@ -25,7 +25,7 @@ pub(in crate::logic::plan) fn plan<'a>(
     commands: &mut Vec<Command>,
 ) -> Option<String> {
     let (name, spec, state) = (&service.name, service.spec(), input.state);
-    let none = Runs::default();
+    let none = ScheduledRuns::default();
     let runs = service.runs.as_deref().unwrap_or(&none);
     let forgotten = state.tasks_of(name).filter(|task| task.wanted && !runs.has(task.number));
     commands.extend(forgotten.map(|task| Command::TaskStop(task.number)));

@@ -9,9 +9,9 @@ use disco_model::{
     base::{codec::fingerprint, limits::COPY_OFTEN_MS},
     cluster::node::NodeRecord,
     command::Command,
-    services::schedule::Zone,
+    services::schedule::ZoneRules,
     volumes::{
-        copies::{Keeper, Repository},
+        copies::{Repository, RepositoryLocation},
         volume::{VolumeChange, VolumeRecord},
     },
 };
@@ -43,14 +43,14 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
     let keeper = state.keeper_for(name, volume)?;
     let fits = |node: &&NodeRecord| node.id != volume.node && state.takes_copies(node) && input.can_take_part(node);
     let node = match keeper {
-        Keeper::Node(usual) => {
+        RepositoryLocation::Node(usual) => {
             let from_usual = state.nodes.range(usual..).chain(&state.nodes).map(|(_, node)| node);
             from_usual.filter(fits).map(|node| node.id).next().filter(|node| *node != usual)
         }
-        Keeper::Bucket(_) => None,
+        RepositoryLocation::Bucket(_) => None,
     };
     let copy = Command::Volume(VolumeChange::Copy { name: name.to_owned(), node, is_planned: true });
-    state.has_repository_for(volume, &node.map_or(keeper, Keeper::Node)).then_some(copy)
+    state.has_repository_for(volume, &node.map_or(keeper, RepositoryLocation::Node)).then_some(copy)
 }
 
 /// The volumes that should be copied and whose nodes are alive, each with the time between two copies.
@@ -91,7 +91,7 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
 }
 
 /// When the period that contains `at_ms` began. Never later than `at_ms`.
-pub(crate) fn period_begin(at_ms: u64, every_ms: u64, zone: &Zone) -> u64 {
+pub(crate) fn period_begin(at_ms: u64, every_ms: u64, zone: &ZoneRules) -> u64 {
     let ahead = |at: i64| zone.minutes_ahead(at / MINUTE_MS) * MINUTE_MS;
     let [at, every] = [at_ms, every_ms].map(|ms| ms.clamp(1, 1 << 60).cast_signed());
     let begin = at - (at + ahead(at) - NIGHT_MS).rem_euclid(every);

@@ -4,7 +4,7 @@
 //! have lanes of their own.
 
 use super::{moves, prune, standbys};
-use crate::logic::plan::{Call, Decision, PlanInput, observations::CallKey};
+use crate::logic::plan::{Decision, PlanInput, PlannedCall, observations::CallKey};
 use disco_model::base::{ids::NodeId, limits::COPY_OFTEN_MS};
 use std::collections::BTreeSet;
 
@@ -67,7 +67,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         let is_pruned = pruned == Some(repository) || matches!(lane, Lane::Soon | Lane::Usual) && prune::may_linger(input, repository);
         if !waits && !is_taken && !is_pruned && input.observed.may_call(CallKey::CopyVolume(volume), now) {
             busy.extend(nodes.map(|node| (lane, node)));
-            decisions.push(Decision::Call(Call::CopyVolume { repository, volume }));
+            decisions.push(Decision::Call(PlannedCall::CopyVolume { repository, volume }));
         }
     }
     for (number, repository) in input
@@ -76,9 +76,9 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         .filter(|(number, repository)| repository.is_over && !is_going(repository.volume) && pruned != Some(*number))
     {
         let call = match repository.node() {
-            Some(node) if input.has_alive(node) => Call::DeleteVolume { node, name: None, number },
+            Some(node) if input.has_alive(node) => PlannedCall::DeleteVolume { node, name: None, number },
             Some(_) => continue,
-            None => Call::DeleteFromBucket(number),
+            None => PlannedCall::DeleteFromBucket(number),
         };
         if input.observed.may_call(call.key(), now) {
             decisions.push(Decision::Call(call));

@@ -9,16 +9,16 @@ use crate::logic::{
 };
 use disco_model::{
     base::ids::NodeId,
-    cluster::condition::{Condition, RoomStep},
+    cluster::condition::{DiskCleanupStep, NodeCondition},
     command::Command,
 };
 use std::collections::BTreeMap;
 
 /// For each node: its count of measurements when the last step was still at work.
 #[derive(Clone, Debug, Default)]
-pub(in crate::logic::plan) struct RoomSteps(BTreeMap<NodeId, u64>);
+pub(in crate::logic::plan) struct DiskCleanupSteps(BTreeMap<NodeId, u64>);
 
-impl RoomSteps {
+impl DiskCleanupSteps {
     pub(in crate::logic::plan) fn watch(
         &mut self,
         state: &State,
@@ -37,8 +37,8 @@ impl RoomSteps {
     }
 }
 
-pub(in crate::logic::plan) fn wanted(conditions: &[Condition]) -> Option<u64> {
-    conditions.iter().find_map(|one| if let Condition::RoomWanted(round) = one { Some(*round) } else { None })
+pub(in crate::logic::plan) fn wanted(conditions: &[NodeCondition]) -> Option<u64> {
+    conditions.iter().find_map(|one| if let NodeCondition::RoomWanted(round) = one { Some(*round) } else { None })
 }
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -51,8 +51,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
 }
 
-pub(crate) fn next_step(state: &State, node: NodeId) -> Option<RoomStep> {
+pub(crate) fn next_step(state: &State, node: NodeId) -> Option<DiskCleanupStep> {
     let has_all_images = state.nodes.get(&node)?.member.is_some();
-    let version = (has_all_images && state.spare_version().is_some()).then_some(RoomStep::Version);
-    version.or_else(|| state.spare_copies(node).map(|_| RoomStep::Copies))
+    let version = (has_all_images && state.spare_version().is_some()).then_some(DiskCleanupStep::Version);
+    version.or_else(|| state.spare_copies(node).map(|_| DiskCleanupStep::Copies))
 }

@@ -5,7 +5,7 @@
 
 use super::trash::is_in_use;
 use crate::logic::{
-    plan::{Call, CallKey, Decision, PlanInput, services::placement::FreeCapacity},
+    plan::{CallKey, Decision, PlanInput, PlannedCall, services::placement::FreeCapacity},
     state::{DiskVolume, State},
 };
 use disco_model::{
@@ -37,7 +37,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     // The list finds disks that have lost their record, so it is also needed after the last volume is gone.
     let has_sites = state.instances.values().any(|instance| instance.site.is_some());
     if has_sites && input.observed.disks.is_list_due(input.now.mono) && input.observed.may_call(CallKey::Disks, input.now.mono) {
-        decisions.push(Decision::Call(Call::Disk(CallKey::Disks, DiskCall::List)));
+        decisions.push(Decision::Call(PlannedCall::Disk(CallKey::Disks, DiskCall::List)));
     }
     if !state.needs_disks() {
         return;
@@ -91,20 +91,20 @@ fn is_off(state: &State, node: NodeId) -> bool {
 }
 
 /// The call for the disk's current step.
-fn call(input: &PlanInput, one: DiskVolume) -> Option<Call> {
+fn call(input: &PlanInput, one: DiskVolume) -> Option<PlannedCall> {
     let DiskVolume { name, volume, disk, .. } = one;
     let (node, number) = (volume.node, volume.number);
     let key = CallKey::Disk(number, disk.turn);
     let order = |opens: bool| {
         let (name, may_format) = (name.to_owned(), opens && !disk.is_formatted);
-        Some(Call::OrderDisk(node, DiskOrder { name, number, id: disk.id.clone()?, turn: disk.turn, opens, may_format }))
+        Some(PlannedCall::OrderDisk(node, DiskOrder { name, number, id: disk.id.clone()?, turn: disk.turn, opens, may_format }))
     };
-    let detach = |is_closed: bool| Some(Call::Disk(key, DiskCall::Detach { id: disk.id.clone()?, at: disk.at.clone(), is_closed }));
+    let detach = |is_closed: bool| Some(PlannedCall::Disk(key, DiskCall::Detach { id: disk.id.clone()?, at: disk.at.clone(), is_closed }));
     match disk.step {
         DiskStep::Create => {
-            Some(Call::Disk(key, DiskCall::Create { number, name: name.to_owned(), gib: disk.gib, zone: disk.zone.clone() }))
+            Some(PlannedCall::Disk(key, DiskCall::Create { number, name: name.to_owned(), gib: disk.gib, zone: disk.zone.clone() }))
         }
-        DiskStep::Attach => Some(Call::Disk(key, DiskCall::Attach { id: disk.id.clone()?, at: disk.at.clone() })),
+        DiskStep::Attach => Some(PlannedCall::Disk(key, DiskCall::Attach { id: disk.id.clone()?, at: disk.at.clone() })),
         DiskStep::Open if input.has_alive(node) => order(true),
         DiskStep::Close if input.has_alive(node) => order(false).filter(|_| !is_in_use(input, name, node)),
         // The provider detaches the disk only if the machine does not run.
@@ -114,7 +114,7 @@ fn call(input: &PlanInput, one: DiskVolume) -> Option<Call> {
             let is_over = input.state.given_up_volumes().any(|old| old.record.number == number && old.is_over);
             // Without an id, an unanswered call may still create the disk.
             let is_settled = disk.id.is_some() || input.waited_ms(disk.since_ms) >= DISK_SLOW_MS;
-            (is_over && is_settled).then_some(Call::Disk(key, DiskCall::Delete { number }))
+            (is_over && is_settled).then_some(PlannedCall::Disk(key, DiskCall::Delete { number }))
         }
         DiskStep::Open | DiskStep::Ready => None,
     }

@@ -5,7 +5,7 @@
 
 use crate::logic::{
     kinds,
-    plan::{Call, Decision, PlanInput},
+    plan::{Decision, PlanInput, PlannedCall},
     state::State,
 };
 use disco_model::{
@@ -114,7 +114,7 @@ pub(in crate::logic::plan) fn decide<'a>(input: &PlanInput, unplaced: impl Itera
     let paths: Vec<String> = paths.into_iter().map(str::to_owned).collect();
     let is_recent = |answer: &Answer| answer.asked == paths && now < answer.at + if is_awaited { ASK_SOON_MS } else { ASK_MS };
     let nodes = || state.nodes.keys().copied().filter(|node| state.is_present(*node));
-    let calls = || nodes().map(|node| Call::LookAtPaths { node, paths: paths.clone() });
+    let calls = || nodes().map(|node| PlannedCall::LookAtPaths { node, paths: paths.clone() });
     // All are asked together, because a placement needs all answers.
     let is_under_way = calls().any(|call| input.observed.is_under_way(call.key()));
     if !paths.is_empty() && !is_under_way && !nodes().all(|node| input.observed.host_paths.0.get(&node).is_some_and(is_recent)) {

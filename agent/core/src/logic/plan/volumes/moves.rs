@@ -10,7 +10,7 @@ use disco_model::{
     command::Command,
     services::{service::ServiceSpec, task::TaskRecord},
     volumes::{
-        copies::{Move, MoveStep},
+        copies::{MoveStep, VolumeMove},
         volume::VolumeChange,
     },
 };
@@ -29,12 +29,12 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 }
 
 /// The nodes that the current step needs.
-pub(in crate::logic::plan) fn nodes(moving: &Move) -> [NodeId; 2] {
+pub(in crate::logic::plan) fn nodes(moving: &VolumeMove) -> [NodeId; 2] {
     [if moving.step == MoveStep::Fill { moving.to } else { moving.from }, moving.to]
 }
 
 /// Whether the current step may begin. Only the final copy has to wait: it begins once no task can write to the volumes any more.
-pub(in crate::logic::plan) fn is_ready(state: &State, moving: &Move) -> bool {
+pub(in crate::logic::plan) fn is_ready(state: &State, moving: &VolumeMove) -> bool {
     // If a task's service was removed, the state no longer says which volumes the task uses. Assume that such a task might write to them.
     let may_write = |task: &TaskRecord| {
         let spec = state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
@@ -43,12 +43,12 @@ pub(in crate::logic::plan) fn is_ready(state: &State, moving: &Move) -> bool {
     moving.step != MoveStep::Last || !state.tasks.values().any(may_write)
 }
 
-fn uses(spec: &ServiceSpec, moving: &Move) -> bool {
+fn uses(spec: &ServiceSpec, moving: &VolumeMove) -> bool {
     spec.data().any(|name| moving.has(name))
 }
 
 /// If a service that uses the volumes would not fit on the new node, returns the reason.
-fn lacks_room(input: &PlanInput, moving: &Move) -> Option<String> {
+fn lacks_room(input: &PlanInput, moving: &VolumeMove) -> Option<String> {
     let to = input.state.nodes.get(&moving.to).filter(|node| input.is_alive(node))?;
     let mut room = FreeCapacity::new(input.state).after_ends();
     input.state.services.values().filter(|service| uses(service.spec(), moving)).find_map(|service| {

@@ -3,7 +3,7 @@
 
 use crate::logic::{
     plan::{Decision, PlanInput, services::placement::FreeCapacity},
-    state::{Loss, rough},
+    state::{LossRecovery, rough},
 };
 use disco_model::{
     base::ids::NodeId,
@@ -95,7 +95,7 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
 ///
 /// # Errors
 /// Why there is none.
-pub(super) fn successors(input: &PlanInput, loss: &Loss, from: NodeId) -> Result<Vec<NodeId>, String> {
+pub(super) fn successors(input: &PlanInput, loss: &LossRecovery, from: NodeId) -> Result<Vec<NodeId>, String> {
     let state = input.state;
     let (room, mut why) = (FreeCapacity::new(state).after_ends(), "no other node is ready".to_owned());
     let users = || state.services.values().filter(|service| service.spec().data().any(|used| loss.parts.iter().any(|part| part.0 == used)));

@@ -1,6 +1,6 @@
 //! Starts the jobs that delete old copies from their repositories. `state/volumes/retention.rs` says which copies go.
 
-use crate::logic::plan::{Call, Decision, PlanInput, observations::CallKey};
+use crate::logic::plan::{Decision, PlanInput, PlannedCall, observations::CallKey};
 use disco_model::volumes::copies::Repository;
 
 /// A bucket has no lock, so a new leader gives the one before it this long to notice.
@@ -13,7 +13,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, is_used: impl Fn(u64) ->
     let mut all = input.state.repositories().map(|(number, _)| number);
     if let Some(number) = all.find(|number| observed.is_under_way(CallKey::Prune(*number))) {
         // A restore does not wait.
-        decisions.extend(input.state.is_read(number).then_some(Decision::Call(Call::StopPruning(number))));
+        decisions.extend(input.state.is_read(number).then_some(Decision::Call(PlannedCall::StopPruning(number))));
         return Some(number);
     }
     let is_reachable = |copies: &Repository| copies.node().map_or(observed.since + BUCKETS_AFTER_MS <= now, |node| input.has_alive(node));
@@ -26,7 +26,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, is_used: impl Fn(u64) ->
             && !is_used(*number)
             && !input.state.is_read(*number)
     })?;
-    decisions.push(Decision::Call(Call::Prune(repository)));
+    decisions.push(Decision::Call(PlannedCall::Prune(repository)));
     Some(repository)
 }
 

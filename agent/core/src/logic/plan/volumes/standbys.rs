@@ -11,7 +11,7 @@ use disco_model::{
     cluster::node::NodeState,
     command::Command,
     volumes::{
-        copies::Standby,
+        copies::StandbyCopy,
         volume::{VolumeChange, VolumeRecord},
     },
 };
@@ -59,7 +59,7 @@ fn choose(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<NodeId
 }
 
 /// The repository from which the standby should unpack a copy now.
-pub(super) fn due_from(input: &PlanInput, standby: &Standby) -> Option<u64> {
+pub(super) fn due_from(input: &PlanInput, standby: &StandbyCopy) -> Option<u64> {
     let wait_ms = (AGAIN_MS << standby.failures.saturating_sub(1).min(16)).min(HOUR_MS);
     let rests = !standby.problem.is_empty() && input.waited_ms(standby.changed_ms) < wait_ms;
     let (repository, _) = input.state.standby_lacks(standby).filter(|_| !rests)?;

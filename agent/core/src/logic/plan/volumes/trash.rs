@@ -3,7 +3,7 @@
 
 use crate::logic::{
     kinds,
-    plan::{Call, Decision, PlanInput, observations::CallKey},
+    plan::{Decision, PlanInput, PlannedCall, observations::CallKey},
 };
 use disco_model::{base::ids::NodeId, command::Command, volumes::volume::VolumeChange};
 
@@ -36,7 +36,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             && !input.observed.is_under_way(CallKey::CopyVolume(number))
             && input.observed.may_call(CallKey::DeleteVolume(number), input.now.mono)
         {
-            decisions.push(Decision::Call(Call::DeleteVolume { node, name: Some(volume.name.clone()), number }));
+            decisions.push(Decision::Call(PlannedCall::DeleteVolume { node, name: Some(volume.name.clone()), number }));
         }
     }
 }

@@ -5,22 +5,22 @@ use crate::logic::replica::{Replica, outbox::Outbox};
 use disco_model::{
     base::ids::NodeId,
     cluster::authority::CertificateStatus,
-    io::{Access, Effect},
+    io::{AllowedCallers, Effect},
 };
 use std::sync::Arc;
 
 /// Which certificates the drivers accept, and which they hold.
 #[derive(Default)]
-pub(in crate::logic::replica) struct Trust {
+pub(in crate::logic::replica) struct CertificateTrust {
     /// The list that was last sent to the drivers.
-    access: Option<Arc<Access>>,
+    access: Option<Arc<AllowedCallers>>,
     /// The applied index at which a leader made that list, if only reports have arrived since. They do not change it.
     pub(in crate::logic::replica) holds_at: Option<u64>,
     /// The state of this node's certificates, as the drivers report it.
     certificate_status: Option<CertificateStatus>,
 }
 
-impl Trust {
+impl CertificateTrust {
     pub(in crate::logic::replica) fn certificate_status(&self) -> Option<CertificateStatus> {
         self.certificate_status
     }
@@ -29,7 +29,7 @@ impl Trust {
         self.certificate_status = Some(status);
     }
 
-    fn set_access(&mut self, access: Access, applied: u64, outbox: &mut Outbox) {
+    fn set_access(&mut self, access: AllowedCallers, applied: u64, outbox: &mut Outbox) {
         if self.access.as_deref() != Some(&access) {
             let access = Arc::new(access);
             self.access = Some(access.clone());
@@ -51,7 +51,7 @@ impl Replica {
         self.trust.set_access(access, self.applied.index(), &mut self.outbox);
     }
 
-    fn access_now(&self) -> Access {
+    fn access_now(&self) -> AllowedCallers {
         // A node counts as a member as soon as it has an assigned seat. Otherwise, a voter that is still unaware of the membership change
         // would refuse messages from a candidate that needs its vote.
         let mut nodes: Vec<(NodeId, Vec<u8>, bool)> =
@@ -65,7 +65,7 @@ impl Replica {
         let mut removed: Vec<NodeId> = self.state.removed.iter().copied().collect();
         removed.extend(self.contact.removed().iter().filter(|id| !self.state.removed.contains(id)));
         nodes.retain(|(id, _, _)| !removed.contains(id));
-        Access {
+        AllowedCallers {
             nodes,
             removed,
             leader: self.leader_address(),

@@ -3,27 +3,27 @@
 //!
 //! The replicated state does not record the uploads. So a new leader uploads the backup again, which does no harm.
 
-use super::time::Time;
+use super::time::ClockTracker;
 use crate::logic::{
     plan::period_begin,
     replica::{Config, Replica, outbox::Outbox, projects::secret_encryption::open_named},
-    seal::Sealer,
+    seal::SecretCipher,
     state::{ClusterBackup, State, bounded},
 };
 use disco_model::{
     base::{
         codec,
-        ids::Ticket,
+        ids::RequestTicket,
         limits::{COPIES_KEPT_MS, EVENT_TEXT_BYTES_MAX},
     },
-    io::{Effect, Level},
+    io::{Effect, LogLevel},
     problem::Problem,
     projects::{
-        project::Project,
+        project::ProjectName,
         secret::{BACKUP_KEY, SecretName, SecretValue},
     },
-    query::{Answer, Written},
-    services::schedule::Zone,
+    query::{Answer, WriteResult},
+    services::schedule::ZoneRules,
     volumes::{
         backup_options::{Bucket, DAY_MS, PlainBackup},
         copies::BucketAccess,
@@ -35,7 +35,7 @@ const UPLOAD_AGAIN_MS: u64 = 60_000;
 
 /// The status of this leader's backup uploads.
 #[derive(Default)]
-pub(in crate::logic::replica) struct Uploads {
+pub(in crate::logic::replica) struct BackupUploads {
     /// The `backup_mark` and the `images_mark` of what is in the bucket.
     stored: Option<(u64, u64)>,
     /// The id and the marks of the upload that is under way.
@@ -45,7 +45,7 @@ pub(in crate::logic::replica) struct Uploads {
     failure: Option<String>,
 }
 
-impl Uploads {
+impl BackupUploads {
     /// Whether an upload may begin now.
     fn is_free(&self, now: u64) -> bool {
         self.under_way.is_none() && now >= self.not_before
@@ -63,9 +63,9 @@ impl Uploads {
         let failure = outcome.err().map(|why| bounded(&why, EVENT_TEXT_BYTES_MAX));
         let is_news = self.failure.is_none();
         let stored = failure.is_none().then_some(mark);
-        *self = Uploads { stored, under_way: None, not_before: now + UPLOAD_AGAIN_MS, failure };
+        *self = BackupUploads { stored, under_way: None, not_before: now + UPLOAD_AGAIN_MS, failure };
         if let Some(problem) = self.problem(state).filter(|_| is_news) {
-            outbox.log(Level::Warn, problem.to_string());
+            outbox.log(LogLevel::Warn, problem.to_string());
         }
     }
 
@@ -89,7 +89,7 @@ impl Uploads {
 
 impl Replica {
     /// Answers a request for a backup. The backup must include the log entry at `index`.
-    pub(in crate::logic::replica) fn handle_backup(&mut self, ticket: Ticket, index: u64) {
+    pub(in crate::logic::replica) fn handle_backup(&mut self, ticket: RequestTicket, index: u64) {
         if self.config.keyring.is_none() || self.applied.index() < index {
             return self.outbox.reply(ticket, Answer::Unavailable { why: "this node does not have the cluster's newest state".into() });
         }
@@ -110,7 +110,7 @@ impl Replica {
             return;
         }
         // A missing access key for the bucket is not reported here, because the plan reports it.
-        let name = SecretName::new(Project::FIRST, &bucket.key);
+        let name = SecretName::new(ProjectName::FIRST, &bucket.key);
         let Some(key) = bucket.uses_role().then(|| SecretValue::new(Vec::new())).or_else(|| open_named(&name, &self.state, &self.config))
         else {
             return;
@@ -128,13 +128,13 @@ impl Replica {
 
     /// Restores a backup. This replaces the whole state, as `recovery.rs` does, so this node must be the only node of its cluster. `nodes`
     /// is the number of nodes that the cluster is going to have.
-    pub(in crate::logic::replica) fn handle_restore(&mut self, ticket: Ticket, content: &SecretValue, nodes: u32) {
+    pub(in crate::logic::replica) fn handle_restore(&mut self, ticket: RequestTicket, content: &SecretValue, nodes: u32) {
         let backup = match ClusterBackup::read(content.as_bytes()) {
             Ok(backup) => backup,
             Err(why) => return self.outbox.refuse(ticket, "invalid", format!("node {} cannot use the backup: {why}", self.config.name)),
         };
         if self.state.is_restored_from(&backup) {
-            return self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: Written::Done });
+            return self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done });
         }
         if let Some(why) = self.state.why_not_new() {
             return self.outbox.refuse(ticket, "exists", format!("a backup can be restored only into a new cluster, but {why}"));
@@ -146,7 +146,7 @@ impl Replica {
         // nothing has been encrypted with either key.
         keyring.secrets_key = backup.secrets_key.as_bytes().to_vec();
         let (mut state, last_index) = (self.state.clone(), self.applied.index().max(backup.index));
-        self.outbox.log(Level::Info, format!("restoring the backup of cluster {}", backup.state.cluster));
+        self.outbox.log(LogLevel::Info, format!("restoring the backup of cluster {}", backup.state.cluster));
         let member = state.restore(self.config.node, backup, nodes);
         self.continue_alone(ticket, &state, member, last_index);
     }
@@ -159,8 +159,8 @@ pub(in crate::logic::replica) fn backup_note(state: &State) -> Option<String> {
 
 /// A number that changes when the bucket needs a new backup: every night, and whenever a volume is copied to a bucket, a secret changes
 /// or new modules are applied.
-fn backup_mark(state: &State, config: &Config, time: &Time, now: u64) -> u64 {
-    let night = period_begin(time.reading(now), DAY_MS, &Zone::parse(&config.time_zone).unwrap_or(Zone::UTC));
+fn backup_mark(state: &State, config: &Config, time: &ClockTracker, now: u64) -> u64 {
+    let night = period_begin(time.reading(now), DAY_MS, &ZoneRules::parse(&config.time_zone).unwrap_or(ZoneRules::UTC));
     let copies = state.repositories().filter(|(_, copies)| copies.node().is_none()).filter_map(|(_, copies)| copies.at_ms());
     let secrets = state.secrets.iter().flatten().map(|(_, secret)| secret.changed_ms);
     let scripts = state.projects().filter_map(|project| Some(state.script_of(project)?.applied));
@@ -182,9 +182,9 @@ fn has_backup_key(state: &State) -> bool {
 }
 
 /// Returns the unencrypted backup and the key to encrypt it with, or `None` if no administrator has set a passphrase.
-fn plain_backup(state: &State, config: &Config, time: &Time, applied: u64, now: u64) -> Option<PlainBackup> {
-    let (name, secrets_key) = (SecretName::new(Project::FIRST, BACKUP_KEY), &config.keyring.as_ref()?.secrets_key);
-    let key = Sealer::new(secrets_key).open(&codec::encode(&name), &state.secrets.as_ref()?.get(&name)?.sealed)?;
+fn plain_backup(state: &State, config: &Config, time: &ClockTracker, applied: u64, now: u64) -> Option<PlainBackup> {
+    let (name, secrets_key) = (SecretName::new(ProjectName::FIRST, BACKUP_KEY), &config.keyring.as_ref()?.secrets_key);
+    let key = SecretCipher::new(secrets_key).open(&codec::encode(&name), &state.secrets.as_ref()?.get(&name)?.sealed)?;
     let at_ms = time.reading(now);
     let backup = ClusterBackup::new(state.clone(), applied, at_ms, SecretValue::new(secrets_key.clone()));
     Some(PlainBackup {

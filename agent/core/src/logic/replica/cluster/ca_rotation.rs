@@ -5,31 +5,31 @@
 //! certificates. Nodes that become members meanwhile get the leader's keyring, which contains the new keys. Until the new CA is proposed,
 //! the cluster uses only the old CA, so the client may repeat its request.
 
-use super::{access::Trust, contact::Contact, own_seat::OwnSeat};
+use super::{access::CertificateTrust, contact::LeaderContact, own_seat::OwnSeat};
 use crate::logic::{
-    plan::{Call, CallKey},
+    plan::{CallKey, PlannedCall},
     replica::{Config, Replica},
     state::State,
     token,
 };
 use disco_model::{
     base::{
-        ids::{MemberId, NodeId, RequestId, Ticket},
+        ids::{MemberId, NodeId, RequestId, RequestTicket},
         limits::REQUEST_TIMEOUT_MS,
     },
     cluster::{
-        authority::{Authorities, CertificateStatus, NextKeys},
+        authority::{CertificateStatus, NextCaKeys, TrustedCas},
         node::NodeState,
     },
     command::Command,
     io::{Effect, Keyring},
-    query::{Answer, Written},
+    query::{Answer, WriteResult},
 };
 use std::collections::BTreeMap;
 
 /// The progress of sending the new CA's keys to the members. The keys themselves are in the keyring.
 pub(in crate::logic::replica) struct KeyDistribution {
-    ticket: Ticket,
+    ticket: RequestTicket,
     request: RequestId,
     ca: Vec<u8>,
     deadline_ms: u64,
@@ -37,7 +37,7 @@ pub(in crate::logic::replica) struct KeyDistribution {
     unconfirmed: BTreeMap<MemberId, bool>,
 }
 
-impl Trust {
+impl CertificateTrust {
     /// The command that updates this node's certificate status in the replicated state. `None` if no rotation is in progress, or if the
     /// state is up to date.
     pub(in crate::logic::replica) fn certificate_status_update(&self, state: &State, config: &Config) -> Option<Command> {
@@ -59,9 +59,9 @@ impl Trust {
     }
 }
 
-impl Contact {
+impl LeaderContact {
     /// The CAs to trust: from this node's copy of the state or from the answer to the last report, whichever is newer.
-    pub(super) fn newest_authorities(&self, state: &State, seat: &OwnSeat, applied: u64) -> Authorities {
+    pub(super) fn newest_authorities(&self, state: &State, seat: &OwnSeat, applied: u64) -> TrustedCas {
         let (reported, at) = self.authorities();
         // The log of a member that the leader cannot connect to stays behind. Its list of administrators may have a revoked one.
         match seat.consensus() {
@@ -72,10 +72,10 @@ impl Contact {
 }
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_ca_rotate(&mut self, ticket: Ticket, request: RequestId, mut keys: NextKeys) {
+    pub(in crate::logic::replica) fn handle_ca_rotate(&mut self, ticket: RequestTicket, request: RequestId, mut keys: NextCaKeys) {
         if self.state.rotation.is_some() {
             // A rotation is already in progress. Report success: the client then continues that rotation with `CaAdvance`.
-            return self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: Written::Done });
+            return self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done });
         }
         let is_alive = |state| matches!(state, NodeState::Ready | NodeState::Draining);
         if let Some(absent) = self.state.nodes.values().find(|n| n.member.is_some() && !is_alive(n.state)) {
@@ -122,7 +122,7 @@ impl Replica {
                 *sent = true;
                 // The call that gives a node its seat also contains the keyring. A node that already has its seat takes only the new keys
                 // from that keyring.
-                self.call(Call::AddMember { node, member: *member });
+                self.call(PlannedCall::AddMember { node, member: *member });
             }
         }
         self.pending.key_distribution = Some(key_distribution);
@@ -145,7 +145,7 @@ impl Replica {
         }
     }
 
-    pub(in crate::logic::replica) fn forget_key_distribution(&mut self, ticket: Ticket) {
+    pub(in crate::logic::replica) fn forget_key_distribution(&mut self, ticket: RequestTicket) {
         self.pending.key_distribution.take_if(|key_distribution| key_distribution.ticket == ticket);
     }
 

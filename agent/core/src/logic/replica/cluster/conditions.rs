@@ -3,14 +3,14 @@
 use crate::logic::{kinds, replica::Replica};
 use disco_model::{
     base::ids::NodeId,
-    cluster::condition::{Condition, RoomStep},
+    cluster::condition::{DiskCleanupStep, NodeCondition},
     command::Command,
     problem::Problem,
 };
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_conditions(&mut self, list: Vec<Condition>) {
-        let is_stuck = |list: &[Condition]| list.iter().any(|one| one.stops_tasks() || one.is_system_disk_full());
+    pub(in crate::logic::replica) fn handle_conditions(&mut self, list: Vec<NodeCondition>) {
+        let is_stuck = |list: &[NodeCondition]| list.iter().any(|one| one.stops_tasks() || one.is_system_disk_full());
         if is_stuck(self.contact.conditions.list()) && !is_stuck(&list) {
             self.tasks.store_orders_again();
         }
@@ -18,15 +18,15 @@ impl Replica {
         self.contact.conditions.set(list);
     }
 
-    pub(in crate::logic::replica) fn record_conditions(&mut self, node: NodeId, list: Vec<Condition>) {
+    pub(in crate::logic::replica) fn record_conditions(&mut self, node: NodeId, list: Vec<NodeCondition>) {
         let Some(leading) = &mut self.leading else { return };
         let before = leading.observed.conditions.set(node, list.clone(), self.now.mono);
         for news in list.iter().filter(|one| !before.contains(one)) {
             match news {
-                Condition::RoomFreed(bytes) if self.state.allows(kinds::PRUNING) => {
-                    self.propose_soon(Command::NodeRoom { node, step: RoomStep::Freed(*bytes) });
+                NodeCondition::RoomFreed(bytes) if self.state.allows(kinds::PRUNING) => {
+                    self.propose_soon(Command::NodeRoom { node, step: DiskCleanupStep::Freed(*bytes) });
                 }
-                Condition::RoomWanted(_) => self.plan_soon(),
+                NodeCondition::RoomWanted(_) => self.plan_soon(),
                 _ => {}
             }
         }

@@ -5,13 +5,13 @@
 //! send a report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
 
 use super::{
-    manager_addresses::Moved,
-    node_description::{Description, own_description, own_update},
-    stale_members::{Returning, possible_managers},
+    manager_addresses::MovedManagers,
+    node_description::{DescriptionChange, own_description, own_update},
+    stale_members::{StaleMemberCheck, possible_managers},
 };
 use crate::logic::{
     raft::Membership,
-    replica::{Config, Replica, reported_list::ToldList},
+    replica::{Config, Replica, reported_list::ReportedList},
     state::State,
 };
 use disco_model::{
@@ -19,11 +19,11 @@ use disco_model::{
         ids::{MemberId, NodeId, Now},
         limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
     },
-    cluster::{authority::Authorities, condition::Condition, node::TaskUsers},
+    cluster::{authority::TrustedCas, condition::NodeCondition, node::TaskUsers},
     io::Effect,
     network::table::NetworkLimit,
-    query::{ManagerAddress, Peer, Report},
-    services::{docker::DockerSeen, runner::OldProcess, task::Orders},
+    query::{ManagerAddress, ManagerContact, NodeReport},
+    services::{docker::DockerObservation, runner::OldProcess, task::NodeOrders},
 };
 use std::collections::BTreeMap;
 
@@ -35,14 +35,14 @@ const LEADER_ASKS_EVERY_MS: u64 = 3_000;
 const REPORT_FORGOTTEN_AFTER_MS: u64 = 15_000;
 
 #[derive(Debug, Default)]
-pub(in crate::logic::replica) struct Contact {
+pub(in crate::logic::replica) struct LeaderContact {
     leader: Option<(NodeId, String)>,
-    managers: Vec<Peer>,
+    managers: Vec<ManagerContact>,
     /// The members according to another member whose log is ahead, and the log index up to which that member has committed.
-    newer_members: Vec<Peer>,
+    newer_members: Vec<ManagerContact>,
     newer_members_at: u64,
     removed: Vec<NodeId>,
-    authorities: Authorities,
+    authorities: TrustedCas,
     /// The log index up to which the leader had applied the log when it sent `authorities`.
     authorities_at: u64,
     /// The manager that made this node a member. A new member has no state yet, so it trusts and answers this manager until its state lists
@@ -66,10 +66,10 @@ pub(in crate::logic::replica) struct Contact {
     round_trip_ms: Option<u32>,
     /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
-    pub(in crate::logic::replica) old_processes: ToldList<OldProcess>,
-    pub(in crate::logic::replica) network_limits: ToldList<NetworkLimit>,
-    pub(in crate::logic::replica) conditions: ToldList<Condition>,
-    pub(in crate::logic::replica) docker: Option<Box<DockerSeen>>,
+    pub(in crate::logic::replica) old_processes: ReportedList<OldProcess>,
+    pub(in crate::logic::replica) network_limits: ReportedList<NetworkLimit>,
+    pub(in crate::logic::replica) conditions: ReportedList<NodeCondition>,
+    pub(in crate::logic::replica) docker: Option<Box<DockerObservation>>,
 }
 
 /// A node counts as unreachable for this long after a failure to reach it.
@@ -78,13 +78,13 @@ const SILENT_FOR_MS: u64 = 10_000;
 /// this time.
 const MISSED_AFTER_MS: u64 = 5_000;
 
-impl Contact {
-    pub(in crate::logic::replica) fn new(now: u64) -> Contact {
-        Contact { next_report: now, ..Contact::default() }
+impl LeaderContact {
+    pub(in crate::logic::replica) fn new(now: u64) -> LeaderContact {
+        LeaderContact { next_report: now, ..LeaderContact::default() }
     }
 
-    pub(super) fn knowing(managers: Vec<Peer>, removed: Vec<NodeId>, now: u64) -> Contact {
-        Contact { managers, removed, next_report: now, ..Contact::default() }
+    pub(super) fn knowing(managers: Vec<ManagerContact>, removed: Vec<NodeId>, now: u64) -> LeaderContact {
+        LeaderContact { managers, removed, next_report: now, ..LeaderContact::default() }
     }
 
     pub(in crate::logic::replica) fn report_at_once(&mut self) {
@@ -100,12 +100,12 @@ impl Contact {
     }
 
     /// The nodes whose Raft messages this node accepts even if they have no seat in its state.
-    pub(in crate::logic::replica) fn trusted(&self) -> impl Iterator<Item = &Peer> {
+    pub(in crate::logic::replica) fn trusted(&self) -> impl Iterator<Item = &ManagerContact> {
         self.managers.iter().chain(&self.newer_members)
     }
 
     /// Stores the members as of log index `index`, unless a newer list is stored. During a change, twice the usual number may have seats.
-    pub(super) fn learn_newer_members(&mut self, index: u64, mut members: Vec<Peer>) {
+    pub(super) fn learn_newer_members(&mut self, index: u64, mut members: Vec<ManagerContact>) {
         if index >= self.newer_members_at {
             members.truncate(2 * MANAGERS_MAX);
             (self.newer_members, self.newer_members_at) = (members, index);
@@ -119,7 +119,7 @@ impl Contact {
         }
     }
 
-    pub(in crate::logic::replica) fn managers(&self) -> &[Peer] {
+    pub(in crate::logic::replica) fn managers(&self) -> &[ManagerContact] {
         &self.managers
     }
 
@@ -128,7 +128,7 @@ impl Contact {
     }
 
     /// The CAs and administrators that the leader has reported, and the log index of that report.
-    pub(in crate::logic::replica) fn authorities(&self) -> (&Authorities, u64) {
+    pub(in crate::logic::replica) fn authorities(&self) -> (&TrustedCas, u64) {
         (&self.authorities, self.authorities_at)
     }
 
@@ -144,7 +144,7 @@ impl Contact {
         sender.and_then(known).or_else(|| self.leader.clone())
     }
 
-    fn learn(&mut self, managers: Vec<Peer>, removed: Vec<NodeId>, authorities: Authorities, index: u64) {
+    fn learn(&mut self, managers: Vec<ManagerContact>, removed: Vec<NodeId>, authorities: TrustedCas, index: u64) {
         (self.managers, self.removed) = (managers, removed);
         if (authorities.version, index) >= (self.authorities.version, self.authorities_at) {
             (self.authorities, self.authorities_at) = (authorities, index);
@@ -167,7 +167,13 @@ impl Contact {
         self.heard_at.insert(member, now);
     }
 
-    pub(super) fn report_addresses(&self, state: &State, config: &Config, moved: &Moved, returning: &Returning) -> Vec<ManagerAddress> {
+    pub(super) fn report_addresses(
+        &self,
+        state: &State,
+        config: &Config,
+        moved: &MovedManagers,
+        returning: &StaleMemberCheck,
+    ) -> Vec<ManagerAddress> {
         // This node may be a clone that runs from a copied data folder. Then the original node still answers at the address in the state.
         // Try that address first, because the clone must be detected before the other members learn its address.
         let record = state.nodes.get(&config.node).filter(|_| returning.is_asking());
@@ -245,10 +251,10 @@ impl Replica {
     pub(in crate::logic::replica) fn handle_report_answered(
         &mut self,
         leader: Option<(NodeId, String)>,
-        managers: Vec<Peer>,
+        managers: Vec<ManagerContact>,
         removed: Vec<NodeId>,
-        orders: Orders,
-        authorities: Authorities,
+        orders: NodeOrders,
+        authorities: TrustedCas,
     ) {
         let asked_at = self.contact.asked_at.take();
         self.monitors.returning.report_ended(asked_at, leader.is_some());
@@ -315,7 +321,7 @@ impl Replica {
                     || self.state.offer_change(self.config.node, &self.config.offer).is_some()
                     || self.state.docker_change(self.config.node, self.contact.docker.as_deref()).is_some()
                     || own_update(&self.state, &self.config).is_some()
-                    || own_description(&self.state, &self.config) != Description::default()
+                    || own_description(&self.state, &self.config) != DescriptionChange::default()
                     || self.trust.certificate_status_update(&self.state, &self.config).is_some();
                 !consensus.is_leader() && !alone && (has_news || silent)
             }
@@ -332,7 +338,7 @@ impl Replica {
             return;
         }
         self.contact.begin_report(self.leading.is_some(), self.now);
-        let report = Report {
+        let report = NodeReport {
             node: self.config.node,
             boot: self.config.boot,
             address: self.config.address.clone(),
@@ -412,7 +418,7 @@ impl Replica {
 }
 
 /// The members of a group, in the form that other nodes need.
-pub(in crate::logic::replica) fn peers_in(group: &Membership, state: &State) -> Vec<Peer> {
+pub(in crate::logic::replica) fn peers_in(group: &Membership, state: &State) -> Vec<ManagerContact> {
     let managers = state.nodes.values().filter(|n| n.member.is_some_and(|m| group.contains(m)));
-    managers.map(|n| Peer { node: n.id, address: n.address.clone(), public_key: n.public_key.clone() }).collect()
+    managers.map(|n| ManagerContact { node: n.id, address: n.address.clone(), public_key: n.public_key.clone() }).collect()
 }

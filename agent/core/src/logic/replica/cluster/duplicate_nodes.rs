@@ -6,10 +6,10 @@
 //! which machine has the right data.
 
 use crate::logic::{
-    replica::{Config, Replica, leader::Leading, outbox::Outbox},
+    replica::{Config, Replica, leader::LeaderState, outbox::Outbox},
     state::State,
 };
-use disco_model::{base::ids::NodeId, cluster::node::is_address, io::Level, problem::Problem, query::Report};
+use disco_model::{base::ids::NodeId, cluster::node::is_address, io::LogLevel, problem::Problem, query::NodeReport};
 use std::collections::BTreeMap;
 
 /// Two processes count as running concurrently if the periods in which they send messages overlap by more than this. Delayed messages can
@@ -25,7 +25,7 @@ const NAMED_MS: u64 = 10_000;
 const PROCESSES_MAX: usize = 3;
 
 #[derive(Debug, Default)]
-pub(in crate::logic::replica) struct Processes {
+pub(in crate::logic::replica) struct NodeProcesses {
     /// The most recent processes of each node, in the order of their first messages.
     heard: BTreeMap<NodeId, Vec<Process>>,
     /// The times of the first and the last refusal of this node's own reports.
@@ -51,7 +51,7 @@ impl Process {
     }
 }
 
-impl Processes {
+impl NodeProcesses {
     pub(in crate::logic::replica) fn doubled_nodes(&self, state: &State, now: u64) -> Vec<Problem> {
         let problem = |(node, processes): (&NodeId, &Vec<Process>)| {
             let record = state.nodes.get(node)?;
@@ -68,7 +68,7 @@ impl Processes {
         let first = self.refused.filter(|(_, last)| last + NAMED_MS > now).map_or(now, |(first, _)| first);
         self.refused = Some((first, now));
         if let Some(why) = self.why_refused(now).filter(|_| !was_known) {
-            outbox.log(Level::Error, why);
+            outbox.log(LogLevel::Error, why);
         }
     }
 
@@ -84,10 +84,10 @@ impl Processes {
     /// be, running as the same node.
     pub(in crate::logic::replica) fn is_doubled(
         &mut self,
-        report: &Report,
+        report: &NodeReport,
         state: &State,
         config: &Config,
-        leading: Option<&Leading>,
+        leading: Option<&LeaderState>,
         now: u64,
     ) -> bool {
         if report.node == config.node {

@@ -3,16 +3,16 @@
 use super::{contact::peers_in, own_seat::OwnSeat};
 use crate::logic::{compat, replica::Replica, state::State, token};
 use disco_model::{
-    base::ids::{NodeId, Ticket},
-    cluster::token::{Credential, ShownToken},
-    command::{Command, Joiner},
+    base::ids::{NodeId, RequestTicket},
+    cluster::token::{JoinCredential, PresentedToken},
+    command::{Command, JoiningNode},
     io::Keyring,
     machines::instance::InstanceDesired,
-    query::{Admission, Answer, Written},
+    query::{Answer, JoinAdmission, WriteResult},
 };
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_join(&mut self, ticket: Ticket, token: &ShownToken, node: Joiner) {
+    pub(in crate::logic::replica) fn handle_join(&mut self, ticket: RequestTicket, token: &PresentedToken, node: JoiningNode) {
         if self.leading.is_none() {
             let leader = self.leader_address().and_then(|(leader, _)| self.state.nodes.get(&leader));
             let answer = leader.and_then(|leader| compat::tokens::leader_cannot_check(token, leader)).unwrap_or_else(|| self.redirect());
@@ -33,18 +33,18 @@ impl Replica {
 
     /// Checks the token against this manager's own copy of the state. If that copy does not contain the token yet, the caller is treated
     /// like any caller without a valid token, and must wait.
-    pub(in crate::logic::replica) fn handle_invited(&mut self, ticket: Ticket, token: &ShownToken, node: NodeId) {
+    pub(in crate::logic::replica) fn handle_invited(&mut self, ticket: RequestTicket, token: &PresentedToken, node: NodeId) {
         let credential = self.config.keyring.as_ref().and_then(|keyring| credential(keyring, token, &self.state));
         let stamp_ms = self.time.reading(self.now.mono);
         match credential.is_some_and(|credential| self.state.invites(&credential, node, stamp_ms)) {
-            true => self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: Written::Done }),
+            true => self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done }),
             false => self.outbox.refuse(ticket, "token_unknown", "this manager knows of no valid token for this node".into()),
         }
     }
 
     /// Checks the token against this manager's own copy of the state. If the copy does not contain a new token yet, the same request
     /// succeeds a moment later.
-    pub(in crate::logic::replica) fn handle_fetch(&mut self, ticket: Ticket, token: &ShownToken) {
+    pub(in crate::logic::replica) fn handle_fetch(&mut self, ticket: RequestTicket, token: &PresentedToken) {
         let Some(keyring) = &self.config.keyring else {
             return self.outbox.refuse(ticket, "not_a_manager", "this node is a worker; ask a manager".into());
         };
@@ -57,7 +57,7 @@ impl Replica {
             None => self.state.token_by_key(&token.key).is_some_and(|t| t.expires_ms > stamp_ms),
         };
         match good {
-            true => self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: Written::Done }),
+            true => self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done }),
             false => self.outbox.refuse(ticket, "token_unknown", "the token is not of this cluster, or was revoked".into()),
         }
     }
@@ -69,7 +69,7 @@ pub(in crate::logic::replica) fn admission(node: NodeId, stamp_ms: u64, state: &
         return Answer::Refused { code: "removed", why: format!("node {node} was removed meanwhile"), reason: None };
     };
     let group = seat.group();
-    Answer::Joined(Admission {
+    Answer::Joined(JoinAdmission {
         node,
         cluster: state.cluster,
         cluster_name: state.name.clone(),
@@ -82,9 +82,9 @@ pub(in crate::logic::replica) fn admission(node: NodeId, stamp_ms: u64, state: &
 
 /// Identifies a token: it either belongs to a machine that the cluster launched, or is stored in the state. Returns `None` if the token
 /// does not belong to this cluster.
-fn credential(keyring: &Keyring, token: &ShownToken, state: &State) -> Option<Credential> {
+fn credential(keyring: &Keyring, token: &PresentedToken, state: &State) -> Option<JoinCredential> {
     if let Some(operation) = token::check_launch(keyring, state.cluster, token) {
-        return Some(Credential::Launch(operation));
+        return Some(JoinCredential::Launch(operation));
     }
-    state.token_by_key(&token.key).map(|record| Credential::Token(record.id.clone()))
+    state.token_by_key(&token.key).map(|record| JoinCredential::Token(record.id.clone()))
 }

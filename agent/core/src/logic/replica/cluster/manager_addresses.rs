@@ -7,20 +7,20 @@
 
 use super::own_seat::OwnSeat;
 use crate::logic::{
-    raft::Consensus,
+    raft::RaftNode,
     replica::{Config, Replica},
     state::State,
 };
 use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, is_address},
-    query::{LogFacts, Peer},
+    query::{LogFacts, ManagerContact},
 };
 use std::collections::BTreeMap;
 
 /// The new addresses of members, as far as this node knows.
 #[derive(Debug, Default)]
-pub(in crate::logic::replica) struct Moved(BTreeMap<NodeId, NewAddress>);
+pub(in crate::logic::replica) struct MovedManagers(BTreeMap<NodeId, NewAddress>);
 
 #[derive(Debug)]
 struct NewAddress {
@@ -32,12 +32,12 @@ struct NewAddress {
     is_reported: bool,
 }
 
-impl Moved {
+impl MovedManagers {
     /// All members with their newest addresses, for another member that knows no leader.
-    pub(in crate::logic::replica) fn members_with_addresses(&self, state: &State, config: &Config) -> Vec<Peer> {
+    pub(in crate::logic::replica) fn members_with_addresses(&self, state: &State, config: &Config) -> Vec<ManagerContact> {
         let members = state.nodes.values().filter(|node| node.member.is_some());
         let address = |node: &NodeRecord| if node.id == config.node { config.address.clone() } else { self.newest_address(node) };
-        members.map(|node| Peer { node: node.id, address: address(node), public_key: node.public_key.clone() }).collect()
+        members.map(|node| ManagerContact { node: node.id, address: address(node), public_key: node.public_key.clone() }).collect()
     }
 
     /// Called when a member has sent a report to this node, although this node is not the leader.
@@ -101,13 +101,13 @@ impl Replica {
     /// If the other member's state is newer than this node's state, the list may contain members that this node does not know yet. This
     /// node must accept their Raft messages, because such a member may have the longest log and need this node's vote. An older list grants
     /// no rights, because it may contain nodes that are no longer managers.
-    pub(in crate::logic::replica) fn handle_members_named(&mut self, mut members: Vec<Peer>, log: LogFacts) {
+    pub(in crate::logic::replica) fn handle_members_named(&mut self, mut members: Vec<ManagerContact>, log: LogFacts) {
         if self.leader_address().is_none() {
             for member in &members {
                 self.monitors.moved.learn_address(member.node, &member.address, false, &self.state, &self.config, &self.seat);
             }
         }
-        let is_newer = |consensus: &Consensus| log.epoch >= self.state.epoch && log.committed.index > consensus.commit_index();
+        let is_newer = |consensus: &RaftNode| log.epoch >= self.state.epoch && log.committed.index > consensus.commit_index();
         if self.seat.consensus().is_some_and(is_newer) && self.leader_address().is_none() {
             members.retain(|member| member.node != self.config.node);
             self.contact.learn_newer_members(log.committed.index, members);

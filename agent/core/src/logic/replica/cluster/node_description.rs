@@ -15,7 +15,7 @@ pub(in crate::logic::replica) fn is_outdated(record: &NodeRecord, address: &str,
 
 /// What must change because a node's configuration has a different name or different labels than its record.
 #[derive(Debug, Default, PartialEq)]
-pub(in crate::logic::replica) struct Description {
+pub(in crate::logic::replica) struct DescriptionChange {
     pub command: Option<Command>,
     /// Why the node cannot have these labels.
     pub refused_labels: Option<String>,
@@ -26,15 +26,15 @@ pub(in crate::logic::replica) fn description(
     name: &str,
     labels: &BTreeMap<String, String>,
     state: &State,
-) -> Description {
+) -> DescriptionChange {
     let command = |labels: &BTreeMap<String, String>| -> Result<Option<Command>, String> {
         let changes = state.description_of(node, name, labels)?.is_some();
         Ok(changes.then(|| Command::NodeDescribe { node: node.id, name: name.to_owned(), labels: labels.clone() }))
     };
     match command(labels) {
-        Ok(command) => Description { command, refused_labels: None },
+        Ok(command) => DescriptionChange { command, refused_labels: None },
         // The new labels were refused. The node keeps its old labels, but it can still get its new name.
-        Err(why) => Description { command: command(&node.labels).unwrap_or_default(), refused_labels: Some(why) },
+        Err(why) => DescriptionChange { command: command(&node.labels).unwrap_or_default(), refused_labels: Some(why) },
     }
 }
 
@@ -46,7 +46,7 @@ pub(in crate::logic::replica) fn own_update(state: &State, config: &Config) -> O
     outdated.then_some(Command::NodeUpdate { node: config.node, address, cpus, memory, commands_known })
 }
 
-pub(in crate::logic::replica) fn own_description(state: &State, config: &Config) -> Description {
+pub(in crate::logic::replica) fn own_description(state: &State, config: &Config) -> DescriptionChange {
     let record = state.nodes.get(&config.node);
     record.map(|record| description(record, &config.name, &config.labels, state)).unwrap_or_default()
 }

@@ -3,15 +3,15 @@
 
 use super::{own_seat::OwnSeat, state_comparison::compares};
 use crate::logic::{
-    plan::{Call, CallKey},
+    plan::{CallKey, PlannedCall},
     replica::Replica,
     state::State,
 };
 use disco_model::{
     base::ids::{MemberId, NodeId},
-    io::Level,
+    io::LogLevel,
     problem::Problem,
-    query::Report,
+    query::NodeReport,
 };
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ const STEPS_DOWN_WITHIN_MS: u64 = 4_000;
 const OTHER_LEADER_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
-pub(in crate::logic::replica) struct OldData {
+pub(in crate::logic::replica) struct OutdatedNodes {
     /// The member most recently found to have lost acknowledged entries, the log index that it must reach again, and when the leader found
     /// out.
     forgetful: Option<(MemberId, u64, u64)>,
@@ -33,7 +33,7 @@ pub(in crate::logic::replica) struct OldData {
     leaders: BTreeMap<NodeId, (u64, u64)>,
 }
 
-impl OldData {
+impl OutdatedNodes {
     pub(super) fn hear_other_leader(&mut self, node: NodeId, now: u64) {
         self.leaders.retain(|_, (_, last)| *last + OTHER_LEADER_MS > now);
         self.leaders.entry(node).or_insert((now, now)).1 = now;
@@ -81,12 +81,12 @@ impl Replica {
         } else {
             // This can happen without a restart of the process: a virtual machine can be reverted to a snapshot that includes its memory.
             self.monitors.returning.ask(self.now.mono);
-            self.outbox.log(Level::Warn, "this node lacks log entries that it has acknowledged: its data folder is an old copy".into());
+            self.outbox.log(LogLevel::Warn, "this node lacks log entries that it has acknowledged: its data folder is an old copy".into());
         }
     }
 
     /// Compares a node's report with what this leader knows about the node.
-    pub(in crate::logic::replica) fn check_reported_data(&mut self, report: &Report) {
+    pub(in crate::logic::replica) fn check_reported_data(&mut self, report: &NodeReport) {
         let is_settled = self.leads_settled();
         let (Some(leading), Some(consensus)) = (&mut self.leading, self.seat.consensus()) else { return };
         // A member that takes part in the comparison of states is named there.
@@ -101,7 +101,7 @@ impl Replica {
             && is_settled
             && leading.may_call(CallKey::AddMember(member), self.now.mono)
         {
-            self.call(Call::AddMember { node: report.node, member });
+            self.call(PlannedCall::AddMember { node: report.node, member });
         }
     }
 
@@ -111,7 +111,7 @@ impl Replica {
         let free = self.leading.as_ref().is_some_and(|l| l.observed.may_call(CallKey::RemoveMember(member), now));
         let in_group = self.seat.consensus().is_some_and(|c| c.membership().contains(member));
         if free && !in_group && self.state.node_of_member(member).is_none() {
-            self.call(Call::RemoveMember { node, member });
+            self.call(PlannedCall::RemoveMember { node, member });
         }
     }
 }

@@ -1,18 +1,18 @@
 //! This node's seat in the Raft group, and a change of it that is not durable yet.
 
 use crate::logic::{
-    raft::{Consensus, Membership, RaftError, TickTimings},
+    raft::{Membership, RaftError, RaftNode, TickTimings},
     replica::{Config, config::Timings, outbox::Outbox},
     state::State,
 };
 use disco_model::{
     base::{
         codec,
-        ids::{MemberId, Ticket},
+        ids::{MemberId, RequestTicket},
         limits::TICK_MS,
     },
     command::{Command, Proposal},
-    io::{Batch, Effect, Restored},
+    io::{Effect, StorageBatch, StoredState},
     query::LogFacts,
 };
 
@@ -22,7 +22,7 @@ const TICKS_FED_MAX: u64 = 100;
 
 pub(in crate::logic::replica) struct OwnSeat {
     /// `None` on a worker, and until a new seat is durable.
-    consensus: Option<Consensus>,
+    consensus: Option<RaftNode>,
     change: Option<SeatChange>,
     /// Number of the newest batch that was given to the disk.
     batch_number: u64,
@@ -34,14 +34,14 @@ pub(in crate::logic::replica) struct OwnSeat {
 pub(in crate::logic::replica) struct SeatChange {
     pub number: u64,
     pub kind: Kind,
-    pub ticket: Option<Ticket>,
+    pub ticket: Option<RequestTicket>,
 }
 
 pub(in crate::logic::replica) enum Kind {
     /// Once the batch is durable, start from its data as this member.
-    Begin(Box<Batch>, MemberId),
+    Begin(Box<StorageBatch>, MemberId),
     /// Like `Begin`, but the batch has the leader's snapshot.
-    Replace(Box<Batch>, MemberId),
+    Replace(Box<StorageBatch>, MemberId),
     Take(MemberId),
     Leave,
 }
@@ -51,11 +51,11 @@ impl OwnSeat {
         OwnSeat { consensus: None, change: None, batch_number: 0, ticked_at: now, seed }
     }
 
-    pub(in crate::logic::replica) fn consensus(&self) -> Option<&Consensus> {
+    pub(in crate::logic::replica) fn consensus(&self) -> Option<&RaftNode> {
         self.consensus.as_ref()
     }
 
-    pub(in crate::logic::replica) fn consensus_mut(&mut self) -> Option<&mut Consensus> {
+    pub(in crate::logic::replica) fn consensus_mut(&mut self) -> Option<&mut RaftNode> {
         self.consensus.as_mut()
     }
 
@@ -64,12 +64,12 @@ impl OwnSeat {
     }
 
     pub(in crate::logic::replica) fn member(&self) -> Option<MemberId> {
-        self.consensus().map(Consensus::member)
+        self.consensus().map(RaftNode::member)
     }
 
     /// The Raft group as this node knows it. It is empty on a worker.
     pub(in crate::logic::replica) fn group(&self) -> Membership {
-        self.consensus().map(Consensus::membership).unwrap_or_default()
+        self.consensus().map(RaftNode::membership).unwrap_or_default()
     }
 
     pub(super) fn is_changing(&self) -> bool {
@@ -77,26 +77,38 @@ impl OwnSeat {
     }
 
     /// Starts Raft from stored data.
-    pub(in crate::logic::replica) fn resume(&mut self, member: MemberId, restored: &Restored, config: &Config) -> Result<(), RaftError> {
-        let mut consensus = Consensus::new(member, restored, tick_timings(config.timings), self.seed, self.batch_number)?;
+    pub(in crate::logic::replica) fn resume(&mut self, member: MemberId, restored: &StoredState, config: &Config) -> Result<(), RaftError> {
+        let mut consensus = RaftNode::new(member, restored, tick_timings(config.timings), self.seed, self.batch_number)?;
         consensus.set_reluctant(config.on_trial.is_some());
         self.consensus = Some(consensus);
         Ok(())
     }
 
     /// Ends Raft. Later batches continue its numbers.
-    pub(super) fn vacate(&mut self) -> Option<Consensus> {
+    pub(super) fn vacate(&mut self) -> Option<RaftNode> {
         let consensus = self.consensus.take()?;
         self.batch_number = consensus.number();
         Some(consensus)
     }
 
     /// Stores the batch. Once it is durable, a single-member group starts from its data.
-    pub(in crate::logic::replica) fn begin(&mut self, batch: Batch, member: MemberId, ticket: Option<Ticket>, outbox: &mut Outbox) {
+    pub(in crate::logic::replica) fn begin(
+        &mut self,
+        batch: StorageBatch,
+        member: MemberId,
+        ticket: Option<RequestTicket>,
+        outbox: &mut Outbox,
+    ) {
         self.change(Kind::Begin(Box::new(batch.clone()), member), batch, ticket, outbox);
     }
 
-    pub(in crate::logic::replica) fn change(&mut self, kind: Kind, batch: Batch, ticket: Option<Ticket>, outbox: &mut Outbox) {
+    pub(in crate::logic::replica) fn change(
+        &mut self,
+        kind: Kind,
+        batch: StorageBatch,
+        ticket: Option<RequestTicket>,
+        outbox: &mut Outbox,
+    ) {
         let number = self.batch_number + 1;
         self.change = Some(SeatChange { number, kind, ticket });
         self.persist(number, batch, outbox);
@@ -107,7 +119,7 @@ impl OwnSeat {
         self.change.take_if(|change| change.number == number)
     }
 
-    pub(in crate::logic::replica) fn persist(&mut self, number: u64, batch: Batch, outbox: &mut Outbox) {
+    pub(in crate::logic::replica) fn persist(&mut self, number: u64, batch: StorageBatch, outbox: &mut Outbox) {
         self.batch_number = number;
         outbox.push(Effect::Persist { number, batch });
     }

@@ -6,18 +6,18 @@
 //! recoveries), so that operations from before and after the recovery never share an id. Log indexes jump ahead, so that every new index is
 //! higher than any index that a node remembers from the old log.
 
-use super::{contact::Contact, own_seat::OwnSeat};
+use super::{contact::LeaderContact, own_seat::OwnSeat};
 use crate::logic::{
     raft::originate,
-    replica::{Config, Replica, reads::Reads},
+    replica::{Config, Replica, reads::PendingReads},
     state::State,
 };
 use disco_model::{
-    base::ids::{MemberId, NodeId, Ticket},
+    base::ids::{MemberId, NodeId, RequestTicket},
     cluster::node::NodeRecord,
-    io::{Effect, Level},
+    io::{Effect, LogLevel},
     query::{Answer, RecoverView},
-    refusal::Reason,
+    refusal::RefusalReason,
 };
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ const ELECTS_WITHIN_MS: u64 = 10_000;
 impl Replica {
     /// `lost`: the managers that are gone for good, according to the client. If it is empty, the answer only lists the managers that do
     /// not answer.
-    pub(in crate::logic::replica) fn handle_recover(&mut self, ticket: Ticket, lost: &[NodeId]) {
+    pub(in crate::logic::replica) fn handle_recover(&mut self, ticket: RequestTicket, lost: &[NodeId]) {
         match self.missing_managers() {
             Err(refusal) => self.outbox.reply(ticket, *refusal),
             Ok(view) if lost.is_empty() => self.outbox.reply(ticket, Answer::Recover(Box::new(view))),
@@ -48,7 +48,7 @@ impl Replica {
         let none = || Box::new(Answer::Refused { code: "not_a_manager", why: why.into(), reason: None });
         let consensus = self.seat.consensus().filter(|_| self.applied.index() > 0 && !self.seat.is_changing()).ok_or_else(none)?;
         if let Some((leader, address)) = self.leader_address() {
-            return Err(Box::new(Reason::HasLeader { leader: leader.to_string(), address }.into()));
+            return Err(Box::new(RefusalReason::HasLeader { leader: leader.to_string(), address }.into()));
         }
         // A former manager that runs as a worker is not lost, even if calls to one of its addresses fail.
         let is_missing = |n: &&NodeRecord| {
@@ -60,7 +60,7 @@ impl Replica {
         Ok(RecoverView { node, name, last_index: consensus.last_index(), last_term: consensus.last_term(), missing })
     }
 
-    fn recover(&mut self, ticket: Ticket, lost: &[NodeId], last_index: u64) {
+    fn recover(&mut self, ticket: RequestTicket, lost: &[NodeId], last_index: u64) {
         let Some(consensus) = self.seat.consensus() else { return };
         let mut state = self.state.clone();
         for (index, term, bytes) in consensus.commands_after(self.applied.index()) {
@@ -71,7 +71,7 @@ impl Replica {
         }
         let member = state.recover(self.config.node, lost, last_index);
         self.outbox.log(
-            Level::Warn,
+            LogLevel::Warn,
             format!("continuing alone from log index {last_index} as member {}, without the lost managers {lost:?}", member.0),
         );
         self.continue_alone(ticket, &state, member, last_index);
@@ -79,7 +79,7 @@ impl Replica {
 
     /// Starts a single-member group from `state`, with this node in the seat `member`. The new log begins far beyond `last_index`. The
     /// client is answered once the state is durable.
-    pub(super) fn continue_alone(&mut self, ticket: Ticket, state: &State, member: MemberId, last_index: u64) {
+    pub(super) fn continue_alone(&mut self, ticket: RequestTicket, state: &State, member: MemberId, last_index: u64) {
         let Some(consensus) = self.seat.consensus() else { return };
         let term = consensus.term() + TERM_JUMP;
         let batch = originate(member, last_index + INDEX_JUMP, term, Arc::new(state.encode()));
@@ -87,8 +87,8 @@ impl Replica {
         self.seat.vacate();
         self.leading = None;
         self.fail_all("this node continues alone, with another state");
-        self.contact = Contact::knowing(Vec::new(), Vec::new(), self.now.mono);
-        (self.state, self.pending.reads) = (State::default(), Reads::default());
+        self.contact = LeaderContact::knowing(Vec::new(), Vec::new(), self.now.mono);
+        (self.state, self.pending.reads) = (State::default(), PendingReads::default());
         self.applied.set_index(0);
         self.monitors.comparing.forget_state();
         if let Some(keyring) = &mut self.config.keyring {
@@ -104,7 +104,7 @@ fn check_lost(
     lost: &[NodeId],
     state: &State,
     seat: &OwnSeat,
-    contact: &Contact,
+    contact: &LeaderContact,
     now: u64,
 ) -> Result<(), (&'static str, String)> {
     if let Some(present) = lost.iter().find(|id| !view.missing.iter().any(|n| n.id == **id)) {

@@ -1,19 +1,19 @@
 //! Manages this node's seat (its membership in the Raft group): takes and leaves the seat, and handles incoming Raft messages.
 
 use super::{
-    contact::{Contact, peers_in},
+    contact::{LeaderContact, peers_in},
     own_seat::{Kind, SeatChange},
-    stale_members::Returning,
+    stale_members::StaleMemberCheck,
 };
 use crate::logic::{
-    raft::{Consensus, Outgoing},
-    replica::{Level, Replica},
+    raft::{OutgoingMessage, RaftNode},
+    replica::{LogLevel, Replica},
     state::State,
 };
 use disco_model::{
-    base::ids::{MemberId, NodeId, Ticket},
-    io::{Batch, Effect, Keyring, Restored, Seat},
-    query::{Answer, Written},
+    base::ids::{MemberId, NodeId, RequestTicket},
+    io::{Effect, Keyring, RaftSeat, StorageBatch, StoredState},
+    query::{Answer, WriteResult},
 };
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ impl Replica {
     }
 
     fn seat_changed(&mut self, change: SeatChange) {
-        let stored = |batch: Batch, member| Restored {
+        let stored = |batch: StorageBatch, member| StoredState {
             member: Some(member),
             snapshot: batch.snapshot,
             entries: Vec::new(),
@@ -44,9 +44,9 @@ impl Replica {
             Kind::Replace(batch, member) => self.resume(member, &stored(*batch, member)),
             Kind::Begin(batch, member) => {
                 // This process has just written the data, so it need not check with other nodes whether the data on its disk is outdated.
-                self.resume(member, &stored(*batch, member)).map(|()| self.monitors.returning = Returning::default())
+                self.resume(member, &stored(*batch, member)).map(|()| self.monitors.returning = StaleMemberCheck::default())
             }
-            Kind::Take(member) => self.resume(member, &Restored { member: Some(member), ..Restored::default() }),
+            Kind::Take(member) => self.resume(member, &StoredState { member: Some(member), ..StoredState::default() }),
             Kind::Leave => {
                 // Delete the keyring only now that the node has durably given up its seat, because a node with a seat but without a keyring
                 // cannot start.
@@ -58,21 +58,22 @@ impl Replica {
             return self.outbox.stop(true, error.to_string());
         }
         if let Some(ticket) = change.ticket {
-            self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: Written::Done });
+            self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done });
         }
     }
 
     /// Handles the leader's request to take a seat. A repeated request for the same seat gets the same answer.
-    pub(in crate::logic::replica) fn handle_add_member(&mut self, ticket: Ticket, from: NodeId, member: MemberId, keyring: Keyring) {
+    pub(in crate::logic::replica) fn handle_add_member(&mut self, ticket: RequestTicket, from: NodeId, member: MemberId, keyring: Keyring) {
         let current = self.seat.member();
         if self.seat.is_changing() || self.damaged_store().is_some() {
             return self.outbox.reply(ticket, Answer::Busy);
         }
         if current == Some(member) {
             let taken = self.accept_next_keys(keyring);
-            return self
-                .outbox
-                .reply(ticket, if taken { Answer::Written { index: self.applied.index(), result: Written::Done } } else { Answer::Busy });
+            return self.outbox.reply(
+                ticket,
+                if taken { Answer::Written { index: self.applied.index(), result: WriteResult::Done } } else { Answer::Busy },
+            );
         }
         if current.is_some_and(|current| current > member) {
             return self.outbox.refuse(
@@ -85,16 +86,21 @@ impl Replica {
         self.contact.added_by(from);
         self.config.keyring = Some(keyring.clone());
         self.outbox.push(Effect::Keyring(Some(keyring)));
-        self.seat.change(Kind::Take(member), Batch { seat: Some(Seat::Take(member)), ..Batch::default() }, Some(ticket), &mut self.outbox);
+        self.seat.change(
+            Kind::Take(member),
+            StorageBatch { seat: Some(RaftSeat::Take(member)), ..StorageBatch::default() },
+            Some(ticket),
+            &mut self.outbox,
+        );
     }
 
     /// Handles the leader's request to give up the seat: the leader has removed this node from the group.
-    pub(in crate::logic::replica) fn handle_remove_member(&mut self, ticket: Ticket, member: MemberId) {
+    pub(in crate::logic::replica) fn handle_remove_member(&mut self, ticket: RequestTicket, member: MemberId) {
         if self.seat.is_changing() {
             return self.outbox.reply(ticket, Answer::Busy);
         }
         if self.seat.member() != Some(member) {
-            return self.outbox.reply(ticket, Answer::Written { index: 0, result: Written::Done });
+            return self.outbox.reply(ticket, Answer::Written { index: 0, result: WriteResult::Done });
         }
         self.give_up_seat(Some(ticket), false);
     }
@@ -107,13 +113,18 @@ impl Replica {
         }
     }
 
-    pub(super) fn give_up_seat(&mut self, ticket: Option<Ticket>, sets_aside: bool) {
+    pub(super) fn give_up_seat(&mut self, ticket: Option<RequestTicket>, sets_aside: bool) {
         self.vacate();
         if sets_aside {
             self.disown_state();
         }
         self.config.keyring = None;
-        self.seat.change(Kind::Leave, Batch { sets_aside, seat: Some(Seat::Leave), ..Batch::default() }, ticket, &mut self.outbox);
+        self.seat.change(
+            Kind::Leave,
+            StorageBatch { sets_aside, seat: Some(RaftSeat::Leave), ..StorageBatch::default() },
+            ticket,
+            &mut self.outbox,
+        );
     }
 
     /// Forgets all data that belongs to the seat, but keeps the list of managers, to which the node will send reports.
@@ -123,19 +134,19 @@ impl Replica {
         self.leading = None;
         self.fail_all("this node left the Raft group");
         let managers = peers_in(&consensus.membership(), &self.state);
-        self.contact = Contact::knowing(managers, self.state.removed.iter().copied().collect(), self.now.mono);
+        self.contact = LeaderContact::knowing(managers, self.state.removed.iter().copied().collect(), self.now.mono);
         self.state = State::default();
         self.applied.set_index(0);
         self.monitors.comparing.forget_state();
         self.pending.forget_requests();
     }
 
-    pub(in crate::logic::replica) fn send(&mut self, outgoing: Vec<Outgoing>) {
+    pub(in crate::logic::replica) fn send(&mut self, outgoing: Vec<OutgoingMessage>) {
         let mut by_member: BTreeMap<MemberId, Vec<Vec<u8>>> = BTreeMap::new();
         for message in outgoing {
             match message {
-                Outgoing::Message { to, bytes } => by_member.entry(to).or_default().push(bytes),
-                Outgoing::Snapshot { to, message, data } => {
+                OutgoingMessage::Message { to, bytes } => by_member.entry(to).or_default().push(bytes),
+                OutgoingMessage::Snapshot { to, message, data } => {
                     if let Some((node, address)) = self.address_of(to) {
                         self.outbox.push(Effect::SendSnapshot { node, address, to, message, data });
                     } else if let Some(consensus) = self.seat.consensus_mut() {
@@ -163,7 +174,8 @@ impl Replica {
         let dropped: Vec<String> = messages.iter().filter_map(|bytes| self.step(from, to, bytes, None).err()).collect();
         // Log at most one line per batch, so that a sender cannot fill the log.
         if let Some(why) = dropped.first() {
-            self.outbox.log(Level::Warn, format!("dropped {} of {} Raft messages from node {from}: {why}", dropped.len(), messages.len()));
+            self.outbox
+                .log(LogLevel::Warn, format!("dropped {} of {} Raft messages from node {from}: {why}", dropped.len(), messages.len()));
         }
         self.check_forgetful();
         self.heard(from);
@@ -172,16 +184,16 @@ impl Replica {
     pub(in crate::logic::replica) fn handle_snapshot(&mut self, from: NodeId, to: MemberId, message: &[u8], data: Vec<u8>) {
         // Decode it first: raft-rs must not accept a state that this build cannot read.
         if let Err(error) = State::decode(&data) {
-            return self.outbox.log(Level::Error, format!("the snapshot from node {from} cannot be read: {error}"));
+            return self.outbox.log(LogLevel::Error, format!("the snapshot from node {from} cannot be read: {error}"));
         }
         if let Err(why) = self.step(from, to, message, Some(data)) {
-            self.outbox.log(Level::Warn, format!("dropped a snapshot from node {from}: {why}"));
+            self.outbox.log(LogLevel::Warn, format!("dropped a snapshot from node {from}: {why}"));
         }
         self.heard(from);
     }
 
     fn step(&mut self, from: NodeId, to: MemberId, bytes: &[u8], data: Option<Vec<u8>>) -> Result<(), String> {
-        let sender = Consensus::claimed_sender(bytes).ok_or("it cannot be read")?;
+        let sender = RaftNode::claimed_sender(bytes).ok_or("it cannot be read")?;
         if !may_send_as(from, sender, &self.state, &self.contact, self.leading.is_some()) {
             return Err(format!("node {from} is not member {}", sender.0));
         }
@@ -206,7 +218,7 @@ impl Replica {
 /// state names no node for the seat, the seat may be newer than this node's copy of the state. Then the message is accepted only if
 /// this node has learned in some other way that the sender is a manager. It is refused if this node leads, because a leader's state is
 /// never behind. It is also refused if the seat is an old one, because such a seat was given up for good.
-fn may_send_as(from: NodeId, member: MemberId, state: &State, contact: &Contact, leads: bool) -> bool {
+fn may_send_as(from: NodeId, member: MemberId, state: &State, contact: &LeaderContact, leads: bool) -> bool {
     match state.node_of_member(member) {
         Some(owner) => owner.id == from,
         None if leads || member.0 < state.next_member => false,

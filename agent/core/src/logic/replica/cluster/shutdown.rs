@@ -5,8 +5,8 @@
 //! another manager has its pushed images.
 
 use super::own_seat::OwnSeat;
-use crate::logic::{plan, raft::Consensus, replica::Replica};
-use disco_model::{base::ids::NodeId, cluster::node::OnStop, io::Level};
+use crate::logic::{plan, raft::RaftNode, replica::Replica};
+use disco_model::{base::ids::NodeId, cluster::node::OnStop, io::LogLevel};
 
 /// Without a leader for this long, nobody can take a departing node's vote.
 const LEADERLESS_MS: u64 = 2_500;
@@ -14,7 +14,7 @@ const LEADERLESS_MS: u64 = 2_500;
 const LAST_HEARTBEATS: u64 = 4;
 
 /// A request to stop that has not been carried out yet.
-pub(in crate::logic::replica) struct Stopping {
+pub(in crate::logic::replica) struct PendingShutdown {
     /// The time at which this node stops, even if no other leader has taken over or some of its tasks still run.
     by: u64,
     transfers_leadership: bool,
@@ -23,14 +23,14 @@ pub(in crate::logic::replica) struct Stopping {
     leader_departs_at: Option<u64>,
 }
 
-impl Stopping {
+impl PendingShutdown {
     pub(in crate::logic::replica) fn deadline(&self) -> u64 {
         self.by
     }
 
     /// Whether the node may stop now. Until the deadline, it waits for its successor to take over and while it `is_busy`.
     fn is_due(&self, seat: &OwnSeat, is_busy: bool, now: u64) -> bool {
-        let still_leads = self.transfers_leadership && seat.consensus().is_some_and(Consensus::is_leader);
+        let still_leads = self.transfers_leadership && seat.consensus().is_some_and(RaftNode::is_leader);
         now >= self.by || !still_leads && !is_busy
     }
 }
@@ -42,7 +42,7 @@ impl Replica {
             return self.stop_within(ending_ms);
         }
         self.stopping =
-            Some(Stopping { by: self.now.mono + ending_ms, transfers_leadership: false, departs: true, leader_departs_at: None });
+            Some(PendingShutdown { by: self.now.mono + ending_ms, transfers_leadership: false, departs: true, leader_departs_at: None });
         self.plan_soon();
     }
 
@@ -57,7 +57,7 @@ impl Replica {
             let counts = seat.is_some() || leading.observed.departures.contains(node);
             leading.observed.hear_departure(node, departs && counts, self.now.mono);
         }
-        let is_leader = seat.is_some() && seat == self.seat.consensus().and_then(Consensus::leader);
+        let is_leader = seat.is_some() && seat == self.seat.consensus().and_then(RaftNode::leader);
         if let Some(stopping) = self.stopping.as_mut().filter(|_| is_leader || self.leading.is_some()) {
             stopping.leader_departs_at = (is_leader && departs).then_some(self.now.mono);
         }
@@ -75,10 +75,11 @@ impl Replica {
             return;
         }
         if sends_images {
-            self.outbox.log(Level::Warn, "no other manager has this node's pushed images yet: start it again, or send them again".into());
+            self.outbox
+                .log(LogLevel::Warn, "no other manager has this node's pushed images yet: start it again, or send them again".into());
         }
         if stopping.departs && votes {
-            self.outbox.log(Level::Warn, "no node has taken this node's vote: keep its data, because the cluster may need it".into());
+            self.outbox.log(LogLevel::Warn, "no node has taken this node's vote: keep its data, because the cluster may need it".into());
         }
         self.outbox.stop(false, "asked to stop".into());
     }
@@ -92,7 +93,7 @@ impl Replica {
             consensus.transfer(successor);
         }
         let wait_ms = if successor.is_some() { TRANSFER_MS.max(ending_ms) } else { ending_ms };
-        self.stopping = Some(Stopping {
+        self.stopping = Some(PendingShutdown {
             by: self.now.mono + wait_ms,
             transfers_leadership: successor.is_some(),
             departs: false,

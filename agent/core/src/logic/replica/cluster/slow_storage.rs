@@ -13,7 +13,7 @@ const WINDOW_MS: u64 = 30_000;
 const HEARD_WITHIN_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
-pub(in crate::logic::replica) struct Disks {
+pub(in crate::logic::replica) struct DiskLatencies {
     /// When the current write began; `None` if no write is in progress.
     begun: Option<u64>,
     /// The duration of the slowest write in the current and in the previous time window, in milliseconds.
@@ -23,7 +23,7 @@ pub(in crate::logic::replica) struct Disks {
     heard: BTreeMap<NodeId, (u64, u64)>,
 }
 
-impl Disks {
+impl DiskLatencies {
     pub(in crate::logic::replica) fn write_begins(&mut self, now: u64) {
         self.begun.get_or_insert(now);
     }
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn the_slowest_write_counts_for_a_while() {
-        let mut disks = Disks::default();
+        let mut disks = DiskLatencies::default();
         let mut write = |begin, end| {
             disks.write_begins(begin);
             let during = disks.slowest_ms(end);

@@ -9,14 +9,14 @@
 
 use super::own_seat::OwnSeat;
 use crate::logic::{
-    raft::{Consensus, Supported},
+    raft::{RaftNode, SupportedCandidates},
     replica::{Config, Replica},
     state::State,
 };
 use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState, Role},
-    io::Level,
+    io::LogLevel,
     query::{LogFacts, LogPosition, ManagerAddress},
 };
 use std::collections::BTreeSet;
@@ -30,8 +30,8 @@ const WAITS_MS_MAX: u64 = 10_000;
 const PREFERRED_MS: u64 = 8_000;
 
 #[derive(Debug, Default)]
-pub(in crate::logic::replica) struct Returning {
-    asking: Option<Asking>,
+pub(in crate::logic::replica) struct StaleMemberCheck {
+    asking: Option<PendingStaleCheck>,
     /// The newest entry that another member has reported as committed. Every legitimate leader has this entry.
     committed: LogPosition,
     /// The end of the newest log among the other voters, and a time. Until that time, this member supports only candidates whose logs reach
@@ -42,7 +42,7 @@ pub(in crate::logic::replica) struct Returning {
 }
 
 #[derive(Debug)]
-struct Asking {
+struct PendingStaleCheck {
     /// The time from which `WAITS_MS` and `WAITS_MS_MAX` are measured. This time may be in the future.
     since: u64,
     answered: BTreeSet<NodeId>,
@@ -50,11 +50,11 @@ struct Asking {
     tried_at: Option<u64>,
 }
 
-impl Returning {
+impl StaleMemberCheck {
     /// Begins to ask the other nodes where their logs end. Before the time `since`, only an answer from a leader ends the asking.
     pub(in crate::logic::replica) fn ask(&mut self, since: u64) {
         let since = self.asking.as_ref().map_or(since, |asking| asking.since.max(since));
-        self.asking = Some(Asking { since, answered: BTreeSet::new(), tried_at: None });
+        self.asking = Some(PendingStaleCheck { since, answered: BTreeSet::new(), tried_at: None });
     }
 
     pub(super) fn is_asking(&self) -> bool {
@@ -84,10 +84,10 @@ impl Returning {
         seat.consensus().is_some_and(|consensus| consensus.last_position() < self.committed)
     }
 
-    fn supported(&self, now: u64) -> Supported {
+    fn supported(&self, now: u64) -> SupportedCandidates {
         let (preferred, until) = self.preferred;
         let log = if now < until { self.committed.max(preferred) } else { self.committed };
-        if self.is_asking() { Supported::NONE } else { Supported { log, after_term: self.term } }
+        if self.is_asking() { SupportedCandidates::NONE } else { SupportedCandidates { log, after_term: self.term } }
     }
 
     fn has_asked_enough(
@@ -117,7 +117,7 @@ impl Returning {
         self.asking = None;
     }
 
-    fn hear_log(&mut self, node: NodeId, log: &LogFacts, state: &State, consensus: &mut Consensus, now: u64) {
+    fn hear_log(&mut self, node: NodeId, log: &LogFacts, state: &State, consensus: &mut RaftNode, now: u64) {
         if log.is_outvoted {
             // Forget what may have come from that member, and ask the others again.
             if consensus.last_position() < self.committed && self.committed <= log.committed {
@@ -163,7 +163,7 @@ impl Replica {
         self.monitors.returning.hear_log(node, &log, &self.state, consensus, self.now.mono);
         if was_recovered && consensus.is_leader() {
             consensus.follow_in(0);
-            self.outbox.log(Level::Warn, format!("node {node} says that the cluster was recovered without this node"));
+            self.outbox.log(LogLevel::Warn, format!("node {node} says that the cluster was recovered without this node"));
         } else if let Some(leading) = self.leading.as_mut().filter(|_| log.leads) {
             leading.old_data.hear_other_leader(node, self.now.mono);
         }
@@ -190,7 +190,7 @@ impl Replica {
         if is_removed && consensus.is_leader() {
             consensus.follow_in(0);
         }
-        let supported = if is_removed { Supported::NONE } else { self.monitors.returning.supported(self.now.mono) };
+        let supported = if is_removed { SupportedCandidates::NONE } else { self.monitors.returning.supported(self.now.mono) };
         let has_changed = consensus.supported() != supported;
         consensus.support(supported);
         has_changed

@@ -4,7 +4,7 @@
 //! with the next digest. A member that is outvoted is named in the log, and gets a snapshot. A leader that is outvoted steps down, and its
 //! successor treats it like any other member.
 
-use super::{digests::Digests, own_seat::Kind, state_mismatches::Replacing};
+use super::{digests::StateDigests, own_seat::Kind, state_mismatches::StateReplacement};
 use crate::logic::{
     kinds,
     replica::{Config, Replica},
@@ -14,9 +14,9 @@ use disco_model::{
     base::ids::{MemberId, NodeId},
     cluster::state_comparison::{SET_ASIDE, StateFacts},
     command::Command,
-    io::{Batch, Level},
+    io::{LogLevel, StorageBatch},
     problem::Problem,
-    query::Report,
+    query::NodeReport,
 };
 use std::ops::Range;
 
@@ -30,20 +30,20 @@ const PROBLEM_MS: Range<u64> = 0..HOUR_MS;
 const NOTE_MS: Range<u64> = HOUR_MS..7 * 24 * HOUR_MS;
 
 #[derive(Default)]
-pub(in crate::logic::replica) struct Comparing {
-    digests: Digests,
+pub(in crate::logic::replica) struct StateComparison {
+    digests: StateDigests,
     /// How often this process has dropped its state.
     dropped: u64,
     stepped_down_at: Option<u64>,
 }
 
-impl Comparing {
+impl StateComparison {
     pub(super) fn incarnation(&self, config: &Config) -> u64 {
         config.boot.wrapping_add(self.dropped)
     }
 
     pub(super) fn forget_state(&mut self) {
-        *self = Comparing { dropped: self.dropped + 1, ..Comparing::default() };
+        *self = StateComparison { dropped: self.dropped + 1, ..StateComparison::default() };
     }
 
     fn stepped_down_within(&self, ms: u64, now: u64) -> bool {
@@ -125,7 +125,7 @@ impl Replica {
         if is_outvoted && !comparing.stepped_down_within(PREVAILS_MS, now) {
             comparing.stepped_down_at = Some(now);
             consensus.follow_in(0);
-            self.outbox.log(Level::Warn, "this node steps down, because most managers have another state".into());
+            self.outbox.log(LogLevel::Warn, "this node steps down, because most managers have another state".into());
             return true;
         }
         let odd = verdicts.differing().find(|(_, odd)| odd.may_be_replaced(now) && (is_outvoted || verdicts.outvote(odd, me, &group)));
@@ -137,10 +137,10 @@ impl Replica {
     fn begin_replacing(&mut self, member: MemberId, had_writes: bool) -> Option<()> {
         let node = self.state.node_of_member(member)?.id;
         let (_, index) = self.propose(None, None, Command::NodeDiffered { node, had_writes }).ok()?;
-        let replacing = Replacing { named_at: Some(index), due: self.now.mono + SNAPSHOT_EVERY_MS };
+        let replacing = StateReplacement { named_at: Some(index), due: self.now.mono + SNAPSHOT_EVERY_MS };
         self.leading.as_mut()?.verdicts.0.get_mut(&member)?.replacing = Some(replacing);
         self.seat.consensus_mut()?.set_suspended(member, true);
-        self.outbox.log(Level::Warn, format!("the state of node {node} differs, so it gets a snapshot"));
+        self.outbox.log(LogLevel::Warn, format!("the state of node {node} differs, so it gets a snapshot"));
         Some(())
     }
 
@@ -152,7 +152,7 @@ impl Replica {
             let Some(replacing) = &mut verdict.replacing else { continue };
             let is_named = replacing.named_at.is_some_and(|index| index <= applied);
             if is_named || now >= replacing.due && applied == consensus.commit_index() {
-                *replacing = Replacing { named_at: None, due: now + SNAPSHOT_EVERY_MS };
+                *replacing = StateReplacement { named_at: None, due: now + SNAPSHOT_EVERY_MS };
                 snapshots.extend(consensus.replacement(*member, verdict.incarnation, self.state.encode()));
             }
         }
@@ -160,7 +160,7 @@ impl Replica {
     }
 
     /// Stores the leader's snapshot in place of all Raft data. It is one transaction, so a crash leaves the old data or the new.
-    pub(super) fn replace_data(&mut self, member: MemberId, batch: Batch) {
+    pub(super) fn replace_data(&mut self, member: MemberId, batch: StorageBatch) {
         self.vacate();
         self.disown_state();
         self.seat.change(Kind::Replace(Box::new(batch.clone()), member), batch, None, &mut self.outbox);
@@ -170,11 +170,11 @@ impl Replica {
     pub(super) fn disown_state(&mut self) {
         self.tasks.forget_orders();
         let text = format!("this node's state differs from the cluster's; a copy of its store stays in `{SET_ASIDE}` in the data folder");
-        self.outbox.log(Level::Warn, text);
+        self.outbox.log(LogLevel::Warn, text);
     }
 
     /// Checks a node that was away for so long that it has lost its seat. Returns whether it must set its data aside.
-    pub(in crate::logic::replica) fn check_former_member(&mut self, report: &Report) -> bool {
+    pub(in crate::logic::replica) fn check_former_member(&mut self, report: &NodeReport) -> bool {
         let facts = report.state.as_deref().filter(|_| compares(&self.state, &self.config));
         let has_forked = facts.is_some_and(|facts| self.state.has_forked_from_former(facts, self.applied.index()));
         // Only a node that really had this seat may raise the alarm.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 const REPLACED_EVERY_MS: u64 = 30_000;
 
 #[derive(Default)]
-pub(in crate::logic::replica) struct Verdicts(pub BTreeMap<MemberId, Verdict>);
+pub(in crate::logic::replica) struct StateMismatches(pub BTreeMap<MemberId, Verdict>);
 
 /// It is about one incarnation of a member.
 #[derive(Clone, Copy, Default)]
@@ -21,12 +21,12 @@ pub(in crate::logic::replica) struct Verdict {
     /// The newest log index with equal digests, and the first one after it with different digests.
     equal_at: u64,
     differs_at: Option<u64>,
-    pub replacing: Option<Replacing>,
+    pub replacing: Option<StateReplacement>,
     replaced_again_at: u64,
 }
 
 #[derive(Clone, Copy)]
-pub(in crate::logic::replica) struct Replacing {
+pub(in crate::logic::replica) struct StateReplacement {
     /// The snapshot is sent when this entry, which names the member, is applied, or else at the time `due`.
     pub named_at: Option<u64>,
     pub due: u64,
@@ -65,7 +65,7 @@ impl Verdict {
     }
 }
 
-impl Verdicts {
+impl StateMismatches {
     pub(super) fn differing(&self) -> impl Iterator<Item = (MemberId, Verdict)> {
         self.0.iter().filter(|(_, verdict)| verdict.differs()).map(|(member, verdict)| (*member, *verdict))
     }

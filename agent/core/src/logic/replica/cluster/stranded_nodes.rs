@@ -10,7 +10,7 @@ use crate::logic::{
 use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeState, is_address},
-    io::{Effect, Level},
+    io::{Effect, LogLevel},
     query::ManagerAddress,
 };
 
@@ -22,7 +22,7 @@ const ADVICE: &str = "no leader answers this node. If all managers were replaced
                       address. If it cannot, add the address of a present manager to `seeds` in this node's disco.toml, and restart discod";
 
 #[derive(Default)]
-pub(in crate::logic::replica) struct Stranded {
+pub(in crate::logic::replica) struct StrandedNodes {
     /// When the first of the reports began that have found no leader.
     since: Option<u64>,
     is_stranded: bool,
@@ -31,7 +31,7 @@ pub(in crate::logic::replica) struct Stranded {
     invites_at: u64,
 }
 
-impl Stranded {
+impl StrandedNodes {
     /// Runs on the leader.
     pub(in crate::logic::replica) fn invite_lost_nodes(&mut self, state: &State, config: &Config, now: u64, outbox: &mut Outbox) {
         if now >= self.invites_at {
@@ -43,13 +43,13 @@ impl Stranded {
     }
 
     pub(super) fn found_leader(&mut self) {
-        *self = Stranded { invites_at: self.invites_at, ..Stranded::default() };
+        *self = StrandedNodes { invites_at: self.invites_at, ..StrandedNodes::default() };
     }
 
     pub(super) fn report_failed(&mut self, began: u64, now: u64, outbox: &mut Outbox) {
         if now >= *self.since.get_or_insert(began) + STRANDED_AFTER_MS && !self.is_stranded {
             self.is_stranded = true;
-            outbox.log(Level::Warn, ADVICE.into());
+            outbox.log(LogLevel::Warn, ADVICE.into());
         }
     }
 

@@ -18,7 +18,7 @@ use disco_model::{
         limits::{CLOCK_TOLERANCE_MS, CLOCKS_SET_SINCE_MS},
     },
     command::Command,
-    io::{Clocks, Level},
+    io::{ClockReadings, LogLevel},
     problem::Problem,
     query::WrongClock,
 };
@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 /// If a node has not sent its wall-clock time for this long, its clock counts as unknown.
 const HEARD_WITHIN_MS: u64 = 10_000;
 
-pub(in crate::logic::replica) struct Time {
+pub(in crate::logic::replica) struct ClockTracker {
     clock: ClusterClock,
     /// The time that each node's wall clock showed, and when this node received it.
     heard: BTreeMap<NodeId, (u64, u64)>,
@@ -35,9 +35,9 @@ pub(in crate::logic::replica) struct Time {
     early_since: Option<u64>,
 }
 
-impl Time {
-    pub(in crate::logic::replica) fn new(now: u64) -> Time {
-        Time { clock: ClusterClock::new(0, 0, now), heard: BTreeMap::new(), early_since: None }
+impl ClockTracker {
+    pub(in crate::logic::replica) fn new(now: u64) -> ClockTracker {
+        ClockTracker { clock: ClusterClock::new(0, 0, now), heard: BTreeMap::new(), early_since: None }
     }
 
     /// The cluster's time at the monotonic time `now`.
@@ -60,7 +60,7 @@ impl Time {
 
     /// Handles another node's clock readings. Only the leader sends the cluster's time, because any other node may have just started and
     /// not know it yet.
-    pub(in crate::logic::replica) fn hear_clocks(&mut self, node: NodeId, shown: Clocks, state: &State, leads: bool, now: u64) {
+    pub(in crate::logic::replica) fn hear_clocks(&mut self, node: NodeId, shown: ClockReadings, state: &State, leads: bool, now: u64) {
         if shown.wall_ms > 0 && state.nodes.contains_key(&node) {
             self.heard.retain(|node, _| state.nodes.contains_key(node));
             self.heard.insert(node, (shown.wall_ms, now));
@@ -126,7 +126,7 @@ impl Time {
             return None;
         }
         let ahead = rough(self.reading(now) - agreed);
-        outbox.log(Level::Warn, format!("the cluster's time is {ahead} ahead of most managers' clocks, so it is being set back"));
+        outbox.log(LogLevel::Warn, format!("the cluster's time is {ahead} ahead of most managers' clocks, so it is being set back"));
         Some(Command::ClockSetBack(agreed))
     }
 
@@ -155,9 +155,9 @@ impl Time {
 
 impl Replica {
     /// This node's clock readings, to be sent to other nodes.
-    pub(in crate::logic::replica) fn clocks(&self) -> Clocks {
+    pub(in crate::logic::replica) fn clocks(&self) -> ClockReadings {
         let leads = self.leading.is_some();
-        Clocks {
+        ClockReadings {
             departs: self.departs(),
             boot: self.config.boot,
             state: self.state_facts(),

@@ -5,8 +5,8 @@ use super::dns::dns_access;
 use crate::logic::{
     kinds, plan,
     plan::{CallKey, CertificateStep, Decision},
-    replica::{Config, Replica, cluster::time::Time, config::authority, projects::secret_encryption::open_named},
-    seal::Sealer,
+    replica::{Config, Replica, cluster::time::ClockTracker, config::authority, projects::secret_encryption::open_named},
+    seal::SecretCipher,
     state::{State, bounded},
 };
 use disco_model::{
@@ -17,12 +17,12 @@ use disco_model::{
     command::Command,
     io::Effect,
     network::{
-        certificate::{AcmeAccount, BINDING, CertificateCall, CertificateChange, CertificateState, CertificateView, Certified},
+        certificate::{AcmeAccount, BINDING, CertificateCall, CertificateChange, CertificateResult, CertificateState, CertificateView},
         ingress::{IngressTable, ServedCertificate},
         public::is_wildcard,
     },
     projects::{
-        project::Project,
+        project::ProjectName,
         secret::{SecretName, SecretValue},
     },
 };
@@ -71,20 +71,22 @@ impl Replica {
     }
 
     /// Handles the result of a step. The result is proposed as a log command at once, because the next plan depends on it.
-    pub(in crate::logic::replica) fn handle_certified(&mut self, id: u64, name: &str, outcome: Certified) {
+    pub(in crate::logic::replica) fn handle_certified(&mut self, id: u64, name: &str, outcome: CertificateResult) {
         let now = self.now.mono;
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
         if leading.observed.end(id & 0xffff_ffff).is_none() {
             return;
         }
         match &outcome {
-            Certified::Pending { wait_ms } | Certified::NotNow { wait_ms, .. } => leading.observed.order_waits(name, *wait_ms, now),
-            Certified::Advised { renew_from_ms } => {
+            CertificateResult::Pending { wait_ms } | CertificateResult::NotNow { wait_ms, .. } => {
+                leading.observed.order_waits(name, *wait_ms, now)
+            }
+            CertificateResult::Advised { renew_from_ms } => {
                 let is_due = renew_from_ms.is_some_and(|from_ms| from_ms <= self.time.reading(now));
                 let issued = self.state.certificate(name).and_then(|record| record.issued.as_ref());
                 leading.observed.advice.record(name, issued.filter(|_| is_due), now);
             }
-            Certified::Ordered { .. } if self.state.nodes.len() > 1 => {
+            CertificateResult::Ordered { .. } if self.state.nodes.len() > 1 => {
                 leading.observed.order_moved(name);
                 leading.observed.order_pauses(name, now + ORDER_SPREADS_MS);
             }
@@ -102,32 +104,32 @@ impl Replica {
     }
 
     /// Returns the command that records the result of a step in the state, if the result changes anything.
-    fn after_step(&self, name: &str, outcome: Certified) -> Option<Command> {
+    fn after_step(&self, name: &str, outcome: CertificateResult) -> Option<Command> {
         let record = self.state.certificate(name);
         let url = || Some(record?.order.as_ref()?.url.clone());
         let failed = |why: &str, wait_ms| self.with_plan_input(|input| plan::order_failed(input, name, why, wait_ms));
         let change = match outcome {
-            Certified::AccountMade { key, thumbprint } => {
+            CertificateResult::AccountMade { key, thumbprint } => {
                 CertificateChange::Account(AcmeAccount { thumbprint, key: seal_certificate_key(ACCOUNT, &key, &self.config)? })
             }
-            Certified::Ordered { authority, url, key } => {
+            CertificateResult::Ordered { authority, url, key } => {
                 let key = seal_certificate_key(name, &key, &self.config)?;
                 CertificateChange::Ordered { name: name.into(), authority, url, key }
             }
-            Certified::Ready => CertificateChange::Finalize { name: name.into(), url: url()? },
-            Certified::Issued { chain, .. } if chain.len() > CERTIFICATE_CHAIN_BYTES_MAX => {
+            CertificateResult::Ready => CertificateChange::Finalize { name: name.into(), url: url()? },
+            CertificateResult::Issued { chain, .. } if chain.len() > CERTIFICATE_CHAIN_BYTES_MAX => {
                 return failed(
                     &format!("the certificate has {} bytes, and at most {CERTIFICATE_CHAIN_BYTES_MAX} are allowed", chain.len()),
                     None,
                 );
             }
-            Certified::Issued { from_ms, until_ms, .. } if until_ms < from_ms + CERTIFICATE_LIFE_MS_MIN => {
+            CertificateResult::Issued { from_ms, until_ms, .. } if until_ms < from_ms + CERTIFICATE_LIFE_MS_MIN => {
                 return failed("the certificate would expire at once", None);
             }
-            Certified::Issued { chain, from_ms, until_ms } => {
+            CertificateResult::Issued { chain, from_ms, until_ms } => {
                 CertificateChange::Issued { name: name.into(), url: url()?, chain, from_ms, until_ms }
             }
-            Certified::Brought { source, until_ms, .. } if until_ms <= self.time.reading(self.now.mono) => {
+            CertificateResult::Brought { source, until_ms, .. } if until_ms <= self.time.reading(self.now.mono) => {
                 let again_ms = self.time.reading(self.now.mono) + EXPIRED_AGAIN_MS;
                 CertificateChange::Unusable {
                     name: name.into(),
@@ -136,13 +138,13 @@ impl Replica {
                     again_ms,
                 }
             }
-            Certified::Brought { source, chain, key, from_ms, until_ms } => {
+            CertificateResult::Brought { source, chain, key, from_ms, until_ms } => {
                 let key = seal_certificate_key(name, &key, &self.config)?;
                 CertificateChange::Brought { name: name.into(), source, chain, key, from_ms, until_ms }
             }
-            Certified::Unusable { source, why } => CertificateChange::Unusable { name: name.into(), source, why, again_ms: 0 },
-            Certified::Pending { .. } | Certified::Advised { .. } => return None,
-            Certified::NotNow { why, .. } => {
+            CertificateResult::Unusable { source, why } => CertificateChange::Unusable { name: name.into(), source, why, again_ms: 0 },
+            CertificateResult::Pending { .. } | CertificateResult::Advised { .. } => return None,
+            CertificateResult::NotNow { why, .. } => {
                 let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
                 let is_known = record.and_then(|record| record.problem.as_ref()).is_some_and(|problem| problem.why == why);
                 let looked = self.leading.as_ref().map_or(0, |leading| leading.observed.order_tries(name));
@@ -151,16 +153,16 @@ impl Replica {
                 }
                 CertificateChange::Failed { name: name.into(), why, wait_ms: None }
             }
-            Certified::Refused { why, wait_ms: None } if self.leading.as_ref()?.unchecked_orders.contains(name) => {
+            CertificateResult::Refused { why, wait_ms: None } if self.leading.as_ref()?.unchecked_orders.contains(name) => {
                 CertificateChange::Failed { name: name.into(), why, wait_ms: Some(self.config.timings.order_waits_ms[0]) }
             }
-            Certified::Refused { why, wait_ms } => return failed(&why, wait_ms),
+            CertificateResult::Refused { why, wait_ms } => return failed(&why, wait_ms),
         };
         Some(Command::Certificate(change))
     }
 }
 
-/// Returns the name that `Sealer` binds to the encrypted key. The prefix keeps it distinct from the names of secrets.
+/// Returns the name that `SecretCipher` binds to the encrypted key. The prefix keeps it distinct from the names of secrets.
 fn belongs_to(name: &str) -> Vec<u8> {
     format!("certificate key: {name}").into_bytes()
 }
@@ -184,7 +186,7 @@ fn certificate_call(step: &CertificateStep, state: &State, config: &Config, insi
     let (thumbprint, account) = (account.thumbprint.clone(), open_certificate_key(ACCOUNT, &account.key, config)?);
     let dns = if is_wildcard(&name) { Some(dns_access(state, config)?) } else { None };
     if matches!(step, CertificateStep::Order(_)) {
-        let key = SecretName::new(Project::FIRST, BINDING);
+        let key = SecretName::new(ProjectName::FIRST, BINDING);
         let binding = open_named(&key, state, config);
         return Some(CertificateCall::Order { name, authority, account, binding, thumbprint, insists, dns });
     }
@@ -194,7 +196,7 @@ fn certificate_call(step: &CertificateStep, state: &State, config: &Config, insi
 }
 
 /// The certificates of all public names. If the cluster orders no certificates, lists only those that users have supplied.
-pub(in crate::logic::replica) fn certificates_view(state: &State, config: &Config, time: &Time, now: u64) -> Vec<CertificateView> {
+pub(in crate::logic::replica) fn certificates_view(state: &State, config: &Config, time: &ClockTracker, now: u64) -> Vec<CertificateView> {
     let now_ms = time.reading(now);
     let view = |name: &str| {
         let record = state.certificate(name);
@@ -230,9 +232,9 @@ pub(in crate::logic::replica) fn add_certificates(table: &mut IngressTable, stat
 }
 
 fn seal_certificate_key(name: &str, key: &SecretValue, config: &Config) -> Option<Vec<u8>> {
-    Some(Sealer::new(&config.keyring.as_ref()?.secrets_key).seal(&belongs_to(name), key.as_bytes()))
+    Some(SecretCipher::new(&config.keyring.as_ref()?.secrets_key).seal(&belongs_to(name), key.as_bytes()))
 }
 
 fn open_certificate_key(name: &str, sealed: &[u8], config: &Config) -> Option<SecretValue> {
-    Sealer::new(&config.keyring.as_ref()?.secrets_key).open(&belongs_to(name), sealed).map(SecretValue::new)
+    SecretCipher::new(&config.keyring.as_ref()?.secrets_key).open(&belongs_to(name), sealed).map(SecretValue::new)
 }

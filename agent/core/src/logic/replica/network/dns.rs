@@ -12,7 +12,7 @@ use core::net::IpAddr;
 use disco_model::{
     io::Effect,
     network::dns::{DnsAccess, DnsCall, DnsProvider, ROUTE53},
-    projects::{project::Project, secret::SecretName},
+    projects::{project::ProjectName, secret::SecretName},
 };
 
 impl Replica {
@@ -39,7 +39,7 @@ impl Replica {
 /// Returns the DNS provider and its credentials, or `None` if the cluster sets no DNS records.
 pub(super) fn dns_access(state: &State, config: &Config) -> Option<DnsAccess> {
     let provider = state.settings.dns.filter(|_| state.sets_dns())?;
-    let secret = SecretName::new(Project::FIRST, ROUTE53);
+    let secret = SecretName::new(ProjectName::FIRST, ROUTE53);
     let login = match provider {
         DnsProvider::Provider => open_provider(state, config),
         _ => open_named(&secret, state, config),

@@ -6,14 +6,14 @@
 //! relays between the two connections.
 
 use crate::logic::{
-    plan::{Attempt, CallKey},
-    replica::{Config, Replica, leader::Leading},
+    plan::{CallKey, ConnectAttempt},
+    replica::{Config, Replica, leader::LeaderState},
     state::State,
 };
 use disco_model::{
     base::ids::NodeId,
-    io::Obstacle,
-    network::link::{LinkTable, Relay},
+    io::UnreachableCause,
+    network::link::{LinkTable, RelayNode},
 };
 use std::collections::BTreeSet;
 
@@ -22,13 +22,13 @@ const NEW_NODE_MS: u64 = 10_000;
 
 impl Replica {
     /// Handles the result of this leader's attempt to connect to a node.
-    pub(in crate::logic::replica) fn handle_tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>) {
+    pub(in crate::logic::replica) fn handle_tested(&mut self, node: NodeId, address: String, obstacle: Option<UnreachableCause>) {
         let was_hidden = self.is_hidden(node);
         let stamp_ms = self.time.reading(self.now.mono);
         let is_new = self.state.nodes.get(&node).is_some_and(|node| node.member.is_none() && stamp_ms < node.joined_ms + NEW_NODE_MS);
         let Some(leading) = &mut self.leading else { return };
         if leading.observed.end_key(CallKey::Test(node)) {
-            leading.observed.tested(node, Attempt { address, obstacle, is_new }, self.now.mono);
+            leading.observed.tested(node, ConnectAttempt { address, obstacle, is_new }, self.now.mono);
             self.plan_soon();
             if self.is_hidden(node) != was_hidden {
                 // This node may have to start or stop relaying between hidden nodes.
@@ -50,7 +50,7 @@ pub(in crate::logic::replica) fn add_hidden_nodes(
     links: &mut LinkTable,
     state: &State,
     config: &Config,
-    leading: Option<&Leading>,
+    leading: Option<&LeaderState>,
 ) {
     let Some(leading) = leading else { return };
     let hidden: BTreeSet<NodeId> = state.nodes.values().filter(|node| leading.cannot_call(node)).map(|node| node.id).collect();
@@ -61,7 +61,7 @@ pub(in crate::logic::replica) fn add_hidden_nodes(
             links.calls.insert(me, address.clone());
         }
         let leads_to: Vec<NodeId> = hidden.into_iter().filter(|other| *other != node).collect();
-        links.relay = (!leads_to.is_empty()).then(|| Relay { node: me, address: address.clone(), leads_to });
+        links.relay = (!leads_to.is_empty()).then(|| RelayNode { node: me, address: address.clone(), leads_to });
     } else if node == me && hidden.len() > 1 {
         let is_called = |node: &NodeId| {
             let callers = state.nodes_calling(*node, &state.links_of(*node));

@@ -5,9 +5,9 @@ use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeState,
     command::Command,
-    network::{ingress::VisitorTrouble, table::NetworkLimit},
+    network::{ingress::VisitorProblem, table::NetworkLimit},
     problem::Problem,
-    services::log_drain::DrainTrouble,
+    services::log_drain::DrainProblem,
 };
 use std::mem::discriminant;
 
@@ -18,14 +18,14 @@ impl Replica {
         self.set_own_limits(kept.chain(limits).chain(drains).collect());
     }
 
-    pub(in crate::logic::replica) fn handle_drain_troubles(&mut self, service: &str, troubles: Vec<DrainTrouble>) {
+    pub(in crate::logic::replica) fn handle_drain_troubles(&mut self, service: &str, troubles: Vec<DrainProblem>) {
         let mut limits = self.contact.network_limits.list().to_vec();
         limits.retain(|limit| !matches!(limit, NetworkLimit::Drain(of, _) if of == service));
         limits.extend(troubles.into_iter().map(|trouble| NetworkLimit::Drain(service.to_owned(), trouble)));
         self.set_own_limits(limits);
     }
 
-    pub(in crate::logic::replica) fn handle_visitor_troubles(&mut self, troubles: Vec<VisitorTrouble>) {
+    pub(in crate::logic::replica) fn handle_visitor_troubles(&mut self, troubles: Vec<VisitorProblem>) {
         let kept = self.contact.network_limits.list().iter().filter(|limit| !matches!(limit, NetworkLimit::Visitors(_))).cloned();
         self.set_own_limits(troubles.into_iter().map(NetworkLimit::Visitors).chain(kept).collect());
     }
@@ -38,7 +38,7 @@ impl Replica {
     /// A trouble of visitors is an event only if the node had none of its kind, so that changing addresses cannot displace other events.
     pub(in crate::logic::replica) fn record_network_limits(&mut self, node: NodeId, limits: Vec<NetworkLimit>) {
         let Some(leading) = &mut self.leading else { return };
-        let kind = |trouble: &VisitorTrouble| if let VisitorTrouble::Limit(limit) = trouble { Some(discriminant(limit)) } else { None };
+        let kind = |trouble: &VisitorProblem| if let VisitorProblem::Limit(limit) = trouble { Some(discriminant(limit)) } else { None };
         let before = leading.network_limits.insert(node, limits.clone()).unwrap_or_default();
         leading.network_limits.retain(|node, list| !list.is_empty() && self.state.nodes.contains_key(node));
         if limits.iter().any(|limit| matches!(limit, NetworkLimit::PortInUse(_)) && !before.contains(limit)) {
@@ -91,7 +91,7 @@ impl Replica {
     }
 }
 
-fn of_visitors(limits: &[NetworkLimit]) -> impl Iterator<Item = &VisitorTrouble> {
+fn of_visitors(limits: &[NetworkLimit]) -> impl Iterator<Item = &VisitorProblem> {
     limits.iter().filter_map(|limit| if let NetworkLimit::Visitors(trouble) = limit { Some(trouble) } else { None })
 }
 
@@ -102,11 +102,11 @@ fn problem(node: String, limit: NetworkLimit) -> Option<Problem> {
         NetworkLimit::Link { service, target, max } => {
             Problem::LinkFull { node, service: Some(service).filter(|name| !name.is_empty()), target, max }
         }
-        NetworkLimit::Drain(service, DrainTrouble::Fails { why }) => Problem::LogsNotSent { node, service, why },
-        NetworkLimit::Drain(service, DrainTrouble::Dropped { bytes }) => Problem::LogsDropped { node, service, bytes },
+        NetworkLimit::Drain(service, DrainProblem::Fails { why }) => Problem::LogsNotSent { node, service, why },
+        NetworkLimit::Drain(service, DrainProblem::Dropped { bytes }) => Problem::LogsDropped { node, service, bytes },
         NetworkLimit::PortClosed(why) => Problem::NodePortClosed { node, why },
         NetworkLimit::NoSwitch { why } => Problem::NodeNetworkFails { node, why },
-        NetworkLimit::Visitors(VisitorTrouble::Limit(limit)) => limit.problem(node),
-        NetworkLimit::Visitors(VisitorTrouble::Restart) | NetworkLimit::NoAddress { .. } | NetworkLimit::PortInUse(_) => return None,
+        NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => limit.problem(node),
+        NetworkLimit::Visitors(VisitorProblem::Restart) | NetworkLimit::NoAddress { .. } | NetworkLimit::PortInUse(_) => return None,
     })
 }

@@ -5,11 +5,11 @@
 use crate::logic::{replica::Config, seal::derived_key, state::State, token::key_of_hash};
 use disco_model::{
     base::{codec, limits::ADMIN_CERTIFICATE_TTL_MS},
-    cluster::authority::Certificate,
+    cluster::authority::CaCertificate,
     command::{Command, ProjectChange},
     projects::{
-        deploy::{BRIEFING_VARIABLE, Briefing, Pass},
-        project::Project,
+        deploy::{BRIEFING_VARIABLE, DeployCertificate, DeployOrder},
+        project::ProjectName,
         secret::{NodeSecrets, SecretName, SecretValue},
     },
     services::task::{TaskNumber, TaskOrder},
@@ -29,7 +29,7 @@ pub(in crate::logic::replica) fn pass_changes(state: &State, config: &Config) ->
             return (is_old || pass.key != key).then_some(Command::TaskStop(task.number));
         }
         let certificate = (config.sign_deploy)(ca_key, &state.ca, &key, source, state.stamp_ms)?;
-        let change = ProjectChange::DeployPass(Pass { task: task.number, key, certificate });
+        let change = ProjectChange::DeployPass(DeployCertificate { task: task.number, key, certificate });
         Some(Command::Project { project: source.project(), change })
     })
 }
@@ -46,19 +46,19 @@ pub(super) fn add_briefings(orders: &mut Vec<TaskOrder>, secrets: &mut NodeSecre
         let Some(briefing) = briefing(order, state, config) else {
             return !order.wanted || state.tasks.get(&order.number).is_some_and(|task| task.started);
         };
-        secrets.insert(SecretName { project: Project::FIRST, name }, SecretValue::new(hex::encode(codec::encode(&briefing)).into()));
+        secrets.insert(SecretName { project: ProjectName::FIRST, name }, SecretValue::new(hex::encode(codec::encode(&briefing)).into()));
         true
     });
 }
 
-fn briefing(order: &TaskOrder, state: &State, config: &Config) -> Option<Briefing> {
+fn briefing(order: &TaskOrder, state: &State, config: &Config) -> Option<DeployOrder> {
     let (pass, _) = state.pass_of(state.services.get(&order.service)?).filter(|(pass, _)| pass.task == order.number)?;
-    Some(Briefing {
+    Some(DeployOrder {
         source: order.spec.deploy.as_deref()?.clone(),
         cluster: (state.cluster, state.name.clone()),
         managers: state.nodes.values().filter(|node| node.member.is_some()).map(|node| (node.id, node.address.clone())).collect(),
         authorities: state.authorities().trusted,
-        certificate: Certificate(pass.certificate.clone()),
+        certificate: CaCertificate(pass.certificate.clone()),
         key: SecretValue::new([&BEFORE_SEED[..], &keys(state, config, pass.task)?.1].concat()),
     })
 }

@@ -3,7 +3,7 @@
 use crate::logic::{
     kinds,
     replica::Config,
-    seal::Sealer,
+    seal::SecretCipher,
     state::{SecretRecord, State, bounded},
 };
 use disco_model::{
@@ -14,9 +14,9 @@ use disco_model::{
     command::{Command, ProjectChange},
     io::Keyring,
     projects::{
-        project::Project,
+        project::ProjectName,
         secret::{PROVIDER, REGISTRY, SecretName, SecretValue, is_secret_name},
-        version::{Draft, SealedSecrets, StackSecret, Version},
+        version::{ProjectVersion, SealedSecrets, StackSecret, VersionDraft},
     },
     services::service::is_name,
 };
@@ -28,14 +28,14 @@ use std::collections::BTreeMap;
 /// # Errors
 /// Why the value is not allowed.
 pub(in crate::logic::replica) fn seal_secret(keyring: &Keyring, key: SecretName, value: &SecretValue) -> Result<Command, String> {
-    let sealed = seal(&Sealer::new(&keyring.secrets_key), &key, value)?;
+    let sealed = seal(&SecretCipher::new(&keyring.secrets_key), &key, value)?;
     Ok(Command::Project { project: key.project, change: ProjectChange::SecretSet { name: key.name, sealed } })
 }
 
 /// Like [`seal_secret`], for several secrets.
 pub(in crate::logic::replica) fn seal_secrets(
     keyring: &Keyring,
-    project: Project,
+    project: ProjectName,
     values: BTreeMap<String, SecretValue>,
 ) -> Result<Command, String> {
     let change = ProjectChange::SecretsSet(seal_all(keyring, &project, values)?);
@@ -44,10 +44,10 @@ pub(in crate::logic::replica) fn seal_secrets(
 
 pub(in crate::logic::replica) fn seal_all(
     keyring: &Keyring,
-    project: &Project,
+    project: &ProjectName,
     values: BTreeMap<String, SecretValue>,
 ) -> Result<BTreeMap<String, ByteVec>, String> {
-    let sealer = Sealer::new(&keyring.secrets_key);
+    let sealer = SecretCipher::new(&keyring.secrets_key);
     let one = |(name, value): (String, SecretValue)| match seal(&sealer, &SecretName::new(project.clone(), &name), &value) {
         Ok(sealed) => Ok((name, sealed.into())),
         Err(why) => Err(format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX))),
@@ -62,10 +62,10 @@ pub(in crate::logic::replica) fn seal_all(
 pub(in crate::logic::replica) fn seal_version(
     keyring: &Keyring,
     state: &State,
-    project: &Project,
-    draft: Draft,
-) -> Result<Version, String> {
-    let (sealer, mut secrets) = (Sealer::new(&keyring.secrets_key), SealedSecrets::new());
+    project: &ProjectName,
+    draft: VersionDraft,
+) -> Result<ProjectVersion, String> {
+    let (sealer, mut secrets) = (SecretCipher::new(&keyring.secrets_key), SealedSecrets::new());
     for (name, StackSecret { stack, value }) in draft.secrets {
         let refuse = |why: String| format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX));
         // A version must not replace the login for a registry.
@@ -78,7 +78,7 @@ pub(in crate::logic::replica) fn seal_version(
     let sender = draft.sender.and_then(|key| Some(state.admins.as_ref()?.find(&key)?.name.clone()));
     let [author, subject] = [sender.or(draft.commit_author), draft.commit_subject]
         .map(|text| text.filter(|_| state.allows(kinds::FAILED_UPDATES)).map(|text| bounded(&text, EVENT_TEXT_BYTES_MAX)));
-    Ok(Version {
+    Ok(ProjectVersion {
         files: draft.files,
         secrets: Some(secrets),
         images: Some(draft.images),
@@ -89,7 +89,7 @@ pub(in crate::logic::replica) fn seal_version(
     })
 }
 
-fn seal(sealer: &Sealer, key: &SecretName, value: &SecretValue) -> Result<Vec<u8>, String> {
+fn seal(sealer: &SecretCipher, key: &SecretName, value: &SecretValue) -> Result<Vec<u8>, String> {
     if value.as_bytes().is_empty() || value.as_bytes().len() > SECRET_BYTES_MAX {
         return Err(format!("a secret must have 1 to {SECRET_BYTES_MAX} bytes, but this one has {}", value.as_bytes().len()));
     }
@@ -111,10 +111,10 @@ pub(in crate::logic::replica) fn open_named(key: &SecretName, state: &State, con
 
 /// Decrypts the provider's script and token. Only a leader calls this, for a call of that script.
 pub(in crate::logic::replica) fn open_provider(state: &State, config: &Config) -> Option<SecretValue> {
-    open(&SecretName::new(Project::FIRST, PROVIDER), state.secret(&Project::FIRST, PROVIDER)?, config)
+    open(&SecretName::new(ProjectName::FIRST, PROVIDER), state.secret(&ProjectName::FIRST, PROVIDER)?, config)
 }
 
 fn open(key: &SecretName, record: &SecretRecord, config: &Config) -> Option<SecretValue> {
-    let sealer = Sealer::new(&config.keyring.as_ref()?.secrets_key);
+    let sealer = SecretCipher::new(&config.keyring.as_ref()?.secrets_key);
     sealer.open(&codec::encode(key), &record.sealed).map(SecretValue::new)
 }

@@ -3,7 +3,7 @@
 use crate::logic::{
     replica::{
         Config, Replica,
-        cluster::{contact::Contact, own_seat::OwnSeat},
+        cluster::{contact::LeaderContact, own_seat::OwnSeat},
         outbox::Outbox,
     },
     state::State,
@@ -11,7 +11,7 @@ use crate::logic::{
 use disco_model::{
     base::{
         digest::Digest,
-        ids::{NodeId, Ticket},
+        ids::{NodeId, RequestTicket},
         limits::IMAGE_SOURCES_MAX,
     },
     io::Effect,
@@ -20,15 +20,15 @@ use disco_model::{
 };
 
 #[derive(Default)]
-pub(in crate::logic::replica) struct Images {
+pub(in crate::logic::replica) struct NodeImages {
     /// The list that was last sent to the driver.
     kept: Vec<Image>,
     /// See `Input::ImagesAwaited`.
     pub(in crate::logic::replica) are_awaited: bool,
 }
 
-impl Images {
-    fn sources(&self, digest: Digest, state: &State, config: &Config, seat: &OwnSeat, contact: &Contact) -> ImageSources {
+impl NodeImages {
+    fn sources(&self, digest: Digest, state: &State, config: &Config, seat: &OwnSeat, contact: &LeaderContact) -> ImageSources {
         let me = config.node;
         let is_pushed = self.kept.iter().any(|image| image.digest == Some(digest));
         let nodes: Vec<(NodeId, String)> = match seat.consensus() {
@@ -51,7 +51,7 @@ impl Images {
 }
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_image_sources(&mut self, ticket: Ticket, digest: Digest) {
+    pub(in crate::logic::replica) fn handle_image_sources(&mut self, ticket: RequestTicket, digest: Digest) {
         let sources = self.tasks.images.sources(digest, &self.state, &self.config, &self.seat, &self.contact);
         self.outbox.reply(ticket, Answer::ImageSources(sources));
     }

@@ -8,7 +8,7 @@
 //! The latest orders from a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows
 //! these stored orders after a while. Until then, running tasks keep running, but tasks that end are not started again.
 
-use super::images::Images;
+use super::images::NodeImages;
 use crate::logic::{
     replica::{Config, Replica, cluster::own_seat::OwnSeat, outbox::Outbox},
     state::State,
@@ -17,15 +17,15 @@ use crate::logic::{
 use disco_model::{
     base::{codec, ids::Now},
     command::Command,
-    io::{Effect, Level},
+    io::{Effect, LogLevel},
     network::{
         ingress::IngressTable,
         link::{LinkTable, PublishedPort},
     },
     services::{
         drain_order::DrainOrders,
-        sleep::{Demand, Supply},
-        task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
+        sleep::{SleepStatus, WakeDemand},
+        task::{NodeOrders, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskReport},
     },
     volumes::lease::LAPSED,
 };
@@ -39,28 +39,28 @@ const LEAVE_WITHIN_MS: u64 = 15_000;
 const ANSWERED_WITHIN_MS: u64 = 15_000;
 
 #[derive(Default)]
-pub(in crate::logic::replica) struct Tasks {
+pub(in crate::logic::replica) struct NodeTasks {
     supervisor: TaskSupervisor,
-    pub(in crate::logic::replica) images: Images,
+    pub(in crate::logic::replica) images: NodeImages,
     /// The newest orders that a leader has sent since the daemon started; `None` until the first ones arrive.
-    answered: Option<Orders>,
+    answered: Option<NodeOrders>,
     orders_are_old: bool,
     /// How often the orders of any node may have changed.
     changes: u64,
     /// `assigned` is the digest of the orders on disk. It is used to write the orders only when they change. `remembered` holds the orders
     /// that were on disk at the start. They are kept until a leader answers, or until the node stops waiting for an answer.
     assigned: Option<u64>,
-    remembered: Option<Orders>,
+    remembered: Option<NodeOrders>,
     stored_orders_at: u64,
     /// True while `answered` contains the orders from disk. The first orders from a leader then replace them, even if their index is lower.
     follows_stored: bool,
     /// The tables that were last sent to the drivers. `None` until the first ones are sent.
     links: Option<LinkTable>,
     ingress: Option<IngressTable>,
-    supply: Supply,
+    supply: SleepStatus,
     drains: DrainOrders,
     /// The content and time of the last report.
-    reported: Vec<TaskSeen>,
+    reported: Vec<TaskReport>,
     reported_at: u64,
     /// The time at which this node stops even if tasks are still running. Set once the node has been removed from the cluster.
     leaving_by: Option<u64>,
@@ -68,10 +68,10 @@ pub(in crate::logic::replica) struct Tasks {
     ending: bool,
 }
 
-impl Tasks {
-    pub(in crate::logic::replica) fn new(remembered: Option<Orders>, stored_orders_at: u64) -> Tasks {
+impl NodeTasks {
+    pub(in crate::logic::replica) fn new(remembered: Option<NodeOrders>, stored_orders_at: u64) -> NodeTasks {
         let assigned = remembered.as_ref().map(digest);
-        Tasks { orders_are_old: true, assigned, remembered, stored_orders_at, ..Tasks::default() }
+        NodeTasks { orders_are_old: true, assigned, remembered, stored_orders_at, ..NodeTasks::default() }
     }
 
     pub(in crate::logic::replica) fn supervisor(&self) -> &TaskSupervisor {
@@ -80,12 +80,12 @@ impl Tasks {
 
     pub(in crate::logic::replica) fn handle_task(&mut self, number: TaskNumber, event: TaskEvent, now: u64, outbox: &mut Outbox) {
         if matches!(&event, TaskEvent::Failed { why, .. } if why == LAPSED) {
-            outbox.log(Level::Warn, format!("task {} was {LAPSED}", number.0));
+            outbox.log(LogLevel::Warn, format!("task {} was {LAPSED}", number.0));
         }
         self.supervisor.handle(number, event, now);
     }
 
-    pub(in crate::logic::replica) fn handle_demand(&mut self, demand: Demand) {
+    pub(in crate::logic::replica) fn handle_demand(&mut self, demand: WakeDemand) {
         self.supervisor.set_demand(demand);
     }
 
@@ -122,7 +122,7 @@ impl Tasks {
     }
 
     /// Handles the leader's orders: the tasks that this node must run.
-    pub(in crate::logic::replica) fn handle_orders(&mut self, mut orders: Orders) {
+    pub(in crate::logic::replica) fn handle_orders(&mut self, mut orders: NodeOrders) {
         if let Some(tables) = orders.tables.filter(|tables| tables.are_left_out) {
             // If this node has dropped them since its report, the next report asks for them.
             let Some(known) = self.answered.as_ref().filter(|_| self.edition() == Some(tables.edition)) else { return };
@@ -180,7 +180,7 @@ impl Tasks {
         }
     }
 
-    fn set_drains(&mut self, orders: &Orders, config: &Config, outbox: &mut Outbox) {
+    fn set_drains(&mut self, orders: &NodeOrders, config: &Config, outbox: &mut Outbox) {
         let drains = orders.drains(&self.drains);
         if drains != self.drains {
             self.drains = drains.clone();
@@ -218,7 +218,7 @@ impl Tasks {
         } else if now >= self.stored_orders_at
             && let Some(orders) = self.remembered.take()
         {
-            outbox.log(Level::Warn, "no manager answers: this node runs its tasks according to the last orders that it stored".into());
+            outbox.log(LogLevel::Warn, "no manager answers: this node runs its tasks according to the last orders that it stored".into());
             (self.answered, self.follows_stored, self.orders_are_old) = (Some(orders), true, true);
         }
     }
@@ -234,7 +234,7 @@ impl Tasks {
     }
 
     /// The state of this node's tasks, for a report.
-    pub(in crate::logic::replica) fn report(&mut self, now: u64) -> Vec<TaskSeen> {
+    pub(in crate::logic::replica) fn report(&mut self, now: u64) -> Vec<TaskReport> {
         self.reported = self.supervisor.seen();
         self.reported_at = now;
         self.reported.clone()
@@ -274,7 +274,7 @@ impl Tasks {
     }
 
     /// Stores the orders if they have changed, and carries them out.
-    fn follow(&mut self, orders: Orders, outbox: &mut Outbox) {
+    fn follow(&mut self, orders: NodeOrders, outbox: &mut Outbox) {
         let digest = digest(&orders);
         if self.assigned != Some(digest) && !(self.assigned.is_none() && orders.tasks.is_empty()) {
             self.assigned = Some(digest);
@@ -347,7 +347,7 @@ impl Replica {
 
     fn refresh_orders(&mut self) {
         if self.leads_settled() && self.tasks.answered.is_none() {
-            self.tasks.answered = Some(Orders { index: self.applied.index(), ..Orders::default() });
+            self.tasks.answered = Some(NodeOrders { index: self.applied.index(), ..NodeOrders::default() });
         }
         let Some(answered) = &self.tasks.answered else {
             // No leader has answered yet, so the orders may be outdated. The supervisor may watch running tasks, but must not start or end
@@ -364,7 +364,7 @@ impl Replica {
     }
 }
 
-fn digest(orders: &Orders) -> u64 {
+fn digest(orders: &NodeOrders) -> u64 {
     codec::fingerprint(&codec::encode(&(&orders.tasks, &orders.secrets, &orders.links, &orders.ingress)))
 }
 

@@ -3,26 +3,26 @@
 use crate::logic::{
     kinds,
     plan::{self, CallKey},
-    replica::{Config, Replica, cluster::time::Time, projects::secret_encryption::open_named},
+    replica::{Config, Replica, cluster::time::ClockTracker, projects::secret_encryption::open_named},
     seal::derived_key,
     state::{State, bounded},
 };
 use disco_model::{
     base::{
-        ids::{NodeId, Ticket},
+        ids::{NodeId, RequestTicket},
         limits::{COPIES_READ_WITHIN_MS, COPY_RATE, EVENT_TEXT_BYTES_MAX},
     },
     command::Command,
     io::Effect,
     projects::{
-        project::Project,
+        project::ProjectName,
         secret::{SecretName, SecretValue},
     },
     query::Answer,
     services::task::TaskState,
     volumes::{
-        backup_options::{Backup, NIGHTLY},
-        copies::{Access, BucketAccess, CopyFacts, CopyOrder, CopyOutcome, CopyRecord, Keeper, MoveStep, Repository},
+        backup_options::{NIGHTLY, VolumeBackupOptions},
+        copies::{BucketAccess, CopyFacts, CopyOrder, CopyOutcome, CopyRecord, MoveStep, Repository, RepositoryAccess, RepositoryLocation},
         copy_progress::CopyProgress,
         volume::VolumeChange,
     },
@@ -38,7 +38,7 @@ const TRIES_FOR_ROOM: u32 = 14;
 
 /// What the leader remembers of an order until its outcome arrives.
 #[derive(Default)]
-pub(in crate::logic::replica) struct Ordered {
+pub(in crate::logic::replica) struct PendingCopyOrder {
     /// The snapshot, if the order is for a standby.
     unpacks: Option<String>,
     /// See `Repository::read_until_ms`.
@@ -59,7 +59,7 @@ impl Replica {
         self.leading.as_mut()?.observed.begin(CallKey::CopyVolume(volume), self.now.mono);
         match order {
             Ok(order) => {
-                let ordered = Ordered {
+                let ordered = PendingCopyOrder {
                     unpacks: order.fill_from.clone().filter(|_| order.is_standby),
                     reads_until_ms: order.share.filter(|(_, count)| *count > 0).map(|_| order.at_ms),
                     name: order.name.clone(),
@@ -73,10 +73,10 @@ impl Replica {
         Some(())
     }
 
-    pub(super) fn keeper_access(&self, repository: u64) -> Option<Result<Access, String>> {
+    pub(super) fn keeper_access(&self, repository: u64) -> Option<Result<RepositoryAccess, String>> {
         Some(match self.state.repository(repository)?.keeper {
-            Keeper::Node(node) => Ok(Access::Node(with_address(node, &self.state)?)),
-            Keeper::Bucket(_) => bucket_access(repository, &self.state, &self.config)?.map(Access::Bucket),
+            RepositoryLocation::Node(node) => Ok(RepositoryAccess::Node(with_address(node, &self.state)?)),
+            RepositoryLocation::Bucket(_) => bucket_access(repository, &self.state, &self.config)?.map(RepositoryAccess::Bucket),
         })
     }
 
@@ -104,7 +104,7 @@ impl Replica {
         }
     }
 
-    pub(in crate::logic::replica) fn handle_copies_secret(&mut self, ticket: Ticket, repository: u64) {
+    pub(in crate::logic::replica) fn handle_copies_secret(&mut self, ticket: RequestTicket, repository: u64) {
         let secret = secret_of_copies(repository, &self.state, &self.config);
         self.outbox.reply(ticket, Answer::CopiesSecret(secret));
     }
@@ -218,7 +218,15 @@ fn share(from_ms: u64, to_ms: u64) -> (u16, u32) {
     (from as u16, to.saturating_sub(from).min(1 << 16) as u32)
 }
 
-fn copy_order(repository: u64, volume: u64, keeper: Access, state: &State, config: &Config, time: &Time, now: u64) -> Option<CopyOrder> {
+fn copy_order(
+    repository: u64,
+    volume: u64,
+    keeper: RepositoryAccess,
+    state: &State,
+    config: &Config,
+    time: &ClockTracker,
+    now: u64,
+) -> Option<CopyOrder> {
     let new = state.given_up_volumes().find(|new| new.record.number == volume);
     let standby = state.standby_by_number(volume).map(|(_, standby)| standby);
     let known = new.map(|new| (new.name.as_str(), &new.record)).or_else(|| state.volume_by_number(volume));
@@ -243,7 +251,7 @@ fn copy_order(repository: u64, volume: u64, keeper: Access, state: &State, confi
         may_lack_files: false,
         is_first: false,
         size: state.size_of(name),
-        how: Backup { pause_ms: 0, ..NIGHTLY.clone() },
+        how: VolumeBackupOptions { pause_ms: 0, ..NIGHTLY.clone() },
         task: None,
         rate: None,
         step: None,
@@ -304,7 +312,7 @@ pub(super) fn secret_of_copies(repository: u64, state: &State, config: &Config) 
 fn bucket_access(number: u64, state: &State, config: &Config) -> Option<Result<BucketAccess, String>> {
     let repository = state.repository(number)?;
     let folder = repository.folder(state.cluster, number)?;
-    let name = SecretName::new(Project::of(&repository.name), &folder.key);
+    let name = SecretName::new(ProjectName::of(&repository.name), &folder.key);
     let key = if folder.uses_role() { Some(SecretValue::new(Vec::new())) } else { open_named(&name, state, config) };
     Some(key.map(|key| BucketAccess { folder, key }).ok_or_else(|| name.missing()))
 }

@@ -8,7 +8,7 @@ use crate::logic::{
 use disco_model::{
     base::{ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
     command::Command,
-    io::{Effect, Level, Provided},
+    io::{Effect, LogLevel, ProviderResult},
     volumes::{
         disk::{DiskAnswer, DiskChange, DiskOrder},
         volume::VolumeChange,
@@ -23,31 +23,31 @@ impl Replica {
     }
 
     /// Handles the result of a call with the key `Disk` or `Disks`.
-    pub(in crate::logic::replica) fn handle_disk_answer(&mut self, key: CallKey, outcome: Provided) {
+    pub(in crate::logic::replica) fn handle_disk_answer(&mut self, key: CallKey, outcome: ProviderResult) {
         let (state, now) = (&self.state, self.now.mono);
-        if let Provided::Failed { why, .. } = &outcome {
-            self.outbox.push(Effect::Log { level: Level::Warn, text: format!("the call {key:?} failed: {why}") });
+        if let ProviderResult::Failed { why, .. } = &outcome {
+            self.outbox.push(Effect::Log { level: LogLevel::Warn, text: format!("the call {key:?} failed: {why}") });
         }
         let Some(leading) = &mut self.leading else { return };
         let observed = &mut leading.observed;
         // Back off even after a success, so that the plan does not repeat the call before the entry below is applied.
         observed.back_off(key, now);
         let CallKey::Disk(number, turn) = key else {
-            if let Provided::Disk(DiskAnswer::Listed(disks)) = outcome {
+            if let ProviderResult::Disk(DiskAnswer::Listed(disks)) = outcome {
                 observed.disks.listed(state, disks, now);
             }
             return;
         };
         let Some(disk) = state.disk(number).filter(|disk| disk.turn == turn) else { return };
         let why = match outcome {
-            Provided::Disk(DiskAnswer::Changed(DiskChange::Found(at))) if state.node_of_machine(&at.machine).is_none() => {
+            ProviderResult::Disk(DiskAnswer::Changed(DiskChange::Found(at))) if state.node_of_machine(&at.machine).is_none() => {
                 format!("it is attached to machine {}, which is not a node of the cluster", at.machine)
             }
-            Provided::Disk(DiskAnswer::Changed(change)) => {
+            ProviderResult::Disk(DiskAnswer::Changed(change)) => {
                 return self.propose_soon(Command::Volume(VolumeChange::Disk { number, turn, change }));
             }
-            Provided::Disk(DiskAnswer::Deleted) => return self.propose_soon(Command::Volume(VolumeChange::Forget(number))),
-            Provided::Disk(DiskAnswer::Waits(why)) => {
+            ProviderResult::Disk(DiskAnswer::Deleted) => return self.propose_soon(Command::Volume(VolumeChange::Forget(number))),
+            ProviderResult::Disk(DiskAnswer::Waits(why)) => {
                 // A service may be down meanwhile, so ask every second until the step counts as slow.
                 if self.time.clock().waited_ms(disk.since_ms, now) < DISK_SLOW_MS {
                     observed.succeeded(key);
@@ -55,7 +55,7 @@ impl Replica {
                 }
                 why
             }
-            Provided::Failed { why, .. } => why,
+            ProviderResult::Failed { why, .. } => why,
             other => format!("unexpected answer to the call: {other:?}"),
         };
         observed.disks.not_done(state, number, turn, bounded(&why, EVENT_TEXT_BYTES_MAX));

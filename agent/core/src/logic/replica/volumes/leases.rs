@@ -9,11 +9,11 @@
 //! ready again also cancels that restore.
 
 use crate::logic::{
-    replica::{Replica, reads::Purpose},
+    replica::{Replica, reads::ReadPurpose},
     state::State,
 };
 use disco_model::{
-    base::ids::{MemberId, NodeId, Now, Ticket},
+    base::ids::{MemberId, NodeId, Now, RequestTicket},
     cluster::node::NodeState,
     volumes::lease::Lease,
 };
@@ -22,7 +22,7 @@ impl Replica {
     /// Answers a report, with a lease if the node needs one. `wall_ms` identifies the report.
     pub(in crate::logic::replica) fn answer_report(
         &mut self,
-        ticket: Ticket,
+        ticket: RequestTicket,
         node: NodeId,
         leave_seat: Option<MemberId>,
         wall_ms: u64,
@@ -34,7 +34,7 @@ impl Replica {
             && may_get_lease(node, &self.state)
             && !self.pending.reads.confirms_lease_of(Some(node))
         {
-            self.pending.reads.add(Purpose::Lease { ticket, node, leave_seat, wall_ms }, self.now.mono);
+            self.pending.reads.add(ReadPurpose::Lease { ticket, node, leave_seat, wall_ms }, self.now.mono);
         } else {
             let answer = self.reported(node, leave_seat, None, tables);
             self.outbox.reply(ticket, answer);
@@ -42,7 +42,13 @@ impl Replica {
     }
 
     /// Called once a majority has confirmed that this node still leads. The confirmation was requested after the report arrived.
-    pub(in crate::logic::replica) fn grant_lease(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
+    pub(in crate::logic::replica) fn grant_lease(
+        &mut self,
+        ticket: RequestTicket,
+        node: NodeId,
+        leave_seat: Option<MemberId>,
+        wall_ms: u64,
+    ) {
         let answer = self.reported(node, leave_seat, may_get_lease(node, &self.state).then_some(wall_ms), None);
         self.outbox.reply(ticket, answer);
     }
@@ -52,7 +58,7 @@ impl Replica {
     pub(in crate::logic::replica) fn ask_for_own_lease(&mut self) {
         let is_due = || self.tasks.supervisor().lease_due().is_some_and(|at| at <= self.now.mono);
         if self.leads_settled() && is_due() && may_get_lease(self.config.node, &self.state) && !self.pending.reads.confirms_lease_of(None) {
-            self.pending.reads.add(Purpose::OwnLease(self.now), self.now.mono);
+            self.pending.reads.add(ReadPurpose::OwnLease(self.now), self.now.mono);
         }
     }
 

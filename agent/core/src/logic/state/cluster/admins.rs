@@ -1,7 +1,7 @@
 //! The list of administrators: their names and certificates, and the certificates that are refused.
 
 use crate::logic::{
-    state::{State, apply::Outcome, events::bounded},
+    state::{State, apply::CommandOutcome, events::bounded},
     token,
 };
 use disco_model::{
@@ -10,10 +10,10 @@ use disco_model::{
         limits::{ADMIN_CERTIFICATE_TTL_MS, ADMINS_MAX, ADMINS_REVOKED_KEPT, NAME_BYTES_MAX},
     },
     cluster::{
-        admin::{AdminAccess, AdminRecord, Admins, Issuer, PublicKey, Scope},
-        authority::Stage,
+        admin::{AdminAccess, AdminRecord, AdminScope, Admins, CertificateRequester, PublicKey},
+        authority::RotationStage,
     },
-    refusal::Reason,
+    refusal::RefusalReason,
 };
 
 /// Room for the number that makes a name unique.
@@ -29,11 +29,17 @@ impl State {
         })
     }
 
-    pub(in crate::logic::state) fn admin_issue(&mut self, name: &str, key: PublicKey, by: &Issuer, scope: Option<Scope>) -> Outcome {
+    pub(in crate::logic::state) fn admin_issue(
+        &mut self,
+        name: &str,
+        key: PublicKey,
+        by: &CertificateRequester,
+        scope: Option<AdminScope>,
+    ) -> CommandOutcome {
         let (stamp_ms, ca, issued_by) = (self.stamp_ms, self.signing_ca(), self.issuer(by, &key));
         let Some(admins) = &mut self.admins else { return no_list() };
         if key.0.len() != 32 || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
-            return Outcome::refused(
+            return CommandOutcome::refused(
                 "invalid",
                 format!("an administrator has an ed25519 key and a name of at most {NAME_BYTES_MAX} printable bytes"),
             );
@@ -41,7 +47,7 @@ impl State {
         let id = token::admin_id(&key);
         if admins.revoked.contains(&id) {
             let hint = "remove `admin.key` from the folder's .disco to get a certificate for a new key";
-            return Outcome::refused("removed", format!("this administrator's key was revoked; {hint}"));
+            return CommandOutcome::refused("removed", format!("this administrator's key was revoked; {hint}"));
         }
         admins.listed.retain(|admin| admin.expires_ms > stamp_ms);
         let expires_ms = stamp_ms + ADMIN_CERTIFICATE_TTL_MS;
@@ -49,10 +55,10 @@ impl State {
             (known.renewed_ms, known.expires_ms, known.ca, known.scope) = (stamp_ms, expires_ms, ca, scope);
             let name = known.name.clone();
             self.event("admin.renewed", &name, &format!("its certificate was renewed by {issued_by}"));
-            return Outcome::AdminIssued { name, stamp_ms };
+            return CommandOutcome::AdminIssued { name, stamp_ms };
         }
         if admins.listed.len() >= ADMINS_MAX {
-            return Outcome::because(Reason::TooManyAdmins { max: ADMINS_MAX });
+            return CommandOutcome::because(RefusalReason::TooManyAdmins { max: ADMINS_MAX });
         }
         let name = free_name(admins, if name.is_empty() { format!("admin-{:.8}", id.to_string()) } else { name.into() });
         let (issued_ms, renewed_ms) = (stamp_ms, stamp_ms);
@@ -67,10 +73,10 @@ impl State {
             scope,
         });
         self.event("admin.issued", &name, &format!("has a certificate now: let in by {issued_by}"));
-        Outcome::AdminIssued { name, stamp_ms }
+        CommandOutcome::AdminIssued { name, stamp_ms }
     }
 
-    pub(in crate::logic::state) fn admin_revoke(&mut self, name: &str, last: bool) -> Outcome {
+    pub(in crate::logic::state) fn admin_revoke(&mut self, name: &str, last: bool) -> CommandOutcome {
         let stamp_ms = self.stamp_ms;
         let Some(admins) = &mut self.admins else { return no_list() };
         admins.listed.retain(|admin| admin.expires_ms > stamp_ms);
@@ -80,18 +86,18 @@ impl State {
             Some(place) => token::admin_id(&admins.listed[place].key),
             None => match name.parse() {
                 Ok(id) if unlisted => id,
-                _ => return Outcome::because(Reason::NoAdmin { admin: name.to_owned() }),
+                _ => return CommandOutcome::because(RefusalReason::NoAdmin { admin: name.to_owned() }),
             },
         };
         let full = admins.listed.iter().filter(|admin| admin.may_administer());
         if full.map(|admin| admin.name.as_str()).eq([name]) && !last {
-            return Outcome::refused("invalid", format!("`{name}` is the last administrator"));
+            return CommandOutcome::refused("invalid", format!("`{name}` is the last administrator"));
         }
         if admins.revoked.len() >= ADMINS_REVOKED_KEPT {
             // As long as unlisted certificates are accepted, revocations must not be dropped. Otherwise a revoked certificate would be
             // accepted again.
             if unlisted {
-                return Outcome::refused("limit", "too many were revoked; `disco ca rotate` ends all certificates at once".into());
+                return CommandOutcome::refused("limit", "too many were revoked; `disco ca rotate` ends all certificates at once".into());
             }
             admins.revoked.remove(0);
         }
@@ -100,7 +106,7 @@ impl State {
             admins.listed.remove(place);
         }
         self.event("admin.revoked", name, "its certificates are refused from now on");
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Removes the administrators that have no certificate from the new CA, because only this CA is trusted from now on. Returns their
@@ -115,19 +121,21 @@ impl State {
     /// The CA that signs certificates for nodes and administrators that are already in the cluster.
     fn signing_ca(&self) -> u64 {
         match &self.rotation {
-            Some(rotation) if rotation.stage == Stage::Certifying => token::ca_mark(&rotation.ca),
+            Some(rotation) if rotation.stage == RotationStage::Certifying => token::ca_mark(&rotation.ca),
             _ => token::ca_mark(&self.ca),
         }
     }
 
-    fn issuer(&self, by: &Issuer, key: &PublicKey) -> String {
+    fn issuer(&self, by: &CertificateRequester, key: &PublicKey) -> String {
         let node = |id: &NodeId| self.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone());
         match by {
-            Issuer::Socket(id) if self.admins == Some(Admins::default()) => format!("bootstrap, control.sock of {}", node(id)),
-            Issuer::Socket(id) => format!("control.sock of {}", node(id)),
-            Issuer::Node(id) => format!("node {}", node(id)),
-            Issuer::Admin(asker) if asker == key => "its earlier certificate".into(),
-            Issuer::Admin(asker) => {
+            CertificateRequester::Socket(id) if self.admins == Some(Admins::default()) => {
+                format!("bootstrap, control.sock of {}", node(id))
+            }
+            CertificateRequester::Socket(id) => format!("control.sock of {}", node(id)),
+            CertificateRequester::Node(id) => format!("node {}", node(id)),
+            CertificateRequester::Admin(asker) if asker == key => "its earlier certificate".into(),
+            CertificateRequester::Admin(asker) => {
                 let listed = self.admins.as_ref().and_then(|admins| admins.find(asker));
                 listed.map_or_else(|| format!("administrator {}", token::admin_id(asker)), |admin| admin.name.clone())
             }
@@ -135,8 +143,8 @@ impl State {
     }
 }
 
-fn no_list() -> Outcome {
-    Outcome::refused("too_old", "the cluster lists its administrators once its upgrade is finished: `disco upgrade --finish`".into())
+fn no_list() -> CommandOutcome {
+    CommandOutcome::refused("too_old", "the cluster lists its administrators once its upgrade is finished: `disco upgrade --finish`".into())
 }
 
 /// The wanted name, with a number added if another administrator has that name.

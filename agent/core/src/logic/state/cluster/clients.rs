@@ -4,21 +4,21 @@
 //! The leader measures the age of requests with its own monotonic clock. If the list is full and no client can be forgotten, new clients
 //! must wait.
 
-use crate::logic::state::apply::Outcome;
+use crate::logic::state::apply::CommandOutcome;
 use disco_model::{
     base::{
         codec::fingerprint_of,
-        codes::Coded,
+        codes::CodeWithFields,
         ids::{NodeId, RequestId},
         limits::{ANSWERS_PER_CLIENT_MAX, CLIENTS_MAX, CLIENTS_MAX_BEFORE},
     },
-    refusal::{CODES, Reason},
+    refusal::{CODES, RefusalReason},
 };
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Clients {
+pub struct ClientReplies {
     #[n(0)]
     clients: BTreeMap<u64, Client>,
 }
@@ -62,25 +62,27 @@ enum Stored {
     AdminIssued(#[n(0)] String, #[n(1)] u64),
     /// A refusal without its sentence (kind 8).
     #[n(6)]
-    Because(#[n(0)] Coded),
+    Because(#[n(0)] CodeWithFields),
 }
 
-impl Clients {
+impl ClientReplies {
     /// The log index and outcome of a request that was already applied.
-    pub fn answer(&self, id: RequestId) -> Option<(u64, Outcome)> {
+    pub fn answer(&self, id: RequestId) -> Option<(u64, CommandOutcome)> {
         let client = self.clients.get(&id.client)?;
         let remembered = client.answers.iter().find(|a| a.sequence == id.sequence)?;
         let outcome = match &remembered.outcome {
-            Stored::Done => Outcome::Done,
-            Stored::Existed(existed) => Outcome::Existed(*existed),
-            Stored::Token(id) => Outcome::TokenCreated { id: id.clone() },
-            Stored::Joined(node, stamp_ms) => Outcome::Joined { node: *node, stamp_ms: *stamp_ms },
-            Stored::AdminIssued(name, stamp_ms) => Outcome::AdminIssued { name: name.clone(), stamp_ms: *stamp_ms },
+            Stored::Done => CommandOutcome::Done,
+            Stored::Existed(existed) => CommandOutcome::Existed(*existed),
+            Stored::Token(id) => CommandOutcome::TokenCreated { id: id.clone() },
+            Stored::Joined(node, stamp_ms) => CommandOutcome::Joined { node: *node, stamp_ms: *stamp_ms },
+            Stored::AdminIssued(name, stamp_ms) => CommandOutcome::AdminIssued { name: name.clone(), stamp_ms: *stamp_ms },
             Stored::Refused(code, why) => {
                 let code = CODES.iter().find(|c| *c == code).copied().unwrap_or("invalid");
-                Outcome::Refused { code, why: why.clone(), reason: None }
+                CommandOutcome::Refused { code, why: why.clone(), reason: None }
             }
-            Stored::Because(coded) => Reason::read(coded).map_or_else(|| Outcome::refused("invalid", coded.code.clone()), Outcome::because),
+            Stored::Because(coded) => {
+                RefusalReason::read(coded).map_or_else(|| CommandOutcome::refused("invalid", coded.code.clone()), CommandOutcome::because)
+            }
         };
         Some((remembered.index, outcome))
     }
@@ -129,15 +131,22 @@ impl Clients {
 
     /// Stores the answer to a request. `by_number` selects the behaviour from before command kind 6: if the list is full, a new client
     /// replaces the client that has been silent the longest.
-    pub(in crate::logic::state) fn remember(&mut self, id: RequestId, index: u64, outcome: &Outcome, by_number: bool, keeps_reasons: bool) {
+    pub(in crate::logic::state) fn remember(
+        &mut self,
+        id: RequestId,
+        index: u64,
+        outcome: &CommandOutcome,
+        by_number: bool,
+        keeps_reasons: bool,
+    ) {
         let outcome = match outcome {
-            Outcome::Done => Stored::Done,
-            Outcome::Existed(existed) => Stored::Existed(*existed),
-            Outcome::TokenCreated { id } => Stored::Token(id.clone()),
-            Outcome::Joined { node, stamp_ms } => Stored::Joined(*node, *stamp_ms),
-            Outcome::AdminIssued { name, stamp_ms } => Stored::AdminIssued(name.clone(), *stamp_ms),
-            Outcome::Refused { reason: Some(reason), .. } if keeps_reasons => Stored::Because(reason.coded()),
-            Outcome::Refused { code, why, .. } => {
+            CommandOutcome::Done => Stored::Done,
+            CommandOutcome::Existed(existed) => Stored::Existed(*existed),
+            CommandOutcome::TokenCreated { id } => Stored::Token(id.clone()),
+            CommandOutcome::Joined { node, stamp_ms } => Stored::Joined(*node, *stamp_ms),
+            CommandOutcome::AdminIssued { name, stamp_ms } => Stored::AdminIssued(name.clone(), *stamp_ms),
+            CommandOutcome::Refused { reason: Some(reason), .. } if keeps_reasons => Stored::Because(reason.coded()),
+            CommandOutcome::Refused { code, why, .. } => {
                 debug_assert!(CODES.contains(code), "`{code}` is missing in CODES, so a repeated request would get another answer");
                 Stored::Refused((*code).into(), why.clone())
             }

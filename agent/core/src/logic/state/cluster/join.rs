@@ -2,7 +2,7 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome},
+    state::{State, apply::CommandOutcome},
     token,
 };
 use disco_model::{
@@ -13,18 +13,18 @@ use disco_model::{
     cluster::{
         authority::CertificateStatus,
         node::{NodeRecord, NodeState, Role, is_address},
-        token::{Credential, TokenKey, TokenLabels, TokenRecord},
+        token::{JoinCredential, TokenKey, TokenLabels, TokenRecord},
     },
-    command::Joiner,
+    command::JoiningNode,
     machines::instance::InstanceDesired,
-    refusal::Reason,
+    refusal::RefusalReason,
 };
 use std::collections::BTreeMap;
 
 /// Token lifetimes are limited to ten years, so that a time stamp plus a lifetime cannot overflow.
 const TTL_MAX_MS: u64 = 10 * 365 * 24 * 3_600_000;
 
-pub(in crate::logic::state) fn record(joiner: Joiner, admitted: Role, stamp_ms: u64) -> NodeRecord {
+pub(in crate::logic::state) fn record(joiner: JoiningNode, admitted: Role, stamp_ms: u64) -> NodeRecord {
     NodeRecord {
         id: joiner.id,
         name: joiner.name,
@@ -55,16 +55,16 @@ pub(in crate::logic::state) fn record(joiner: Joiner, admitted: Role, stamp_ms: 
 
 impl State {
     /// Adds a token that is valid for `ttl_ms` from now on.
-    pub(in crate::logic::state) fn token_create(&mut self, mut record: TokenRecord, ttl_ms: u64) -> Outcome {
+    pub(in crate::logic::state) fn token_create(&mut self, mut record: TokenRecord, ttl_ms: u64) -> CommandOutcome {
         if ttl_ms == 0 || ttl_ms > TTL_MAX_MS {
-            return Outcome::refused("invalid", "a token lives between 1 ms and ten years".into());
+            return CommandOutcome::refused("invalid", "a token lives between 1 ms and ten years".into());
         }
         if record.uses_left == 0 {
-            return Outcome::refused("invalid", "a token has at least one use".into());
+            return CommandOutcome::refused("invalid", "a token has at least one use".into());
         }
         let too_long = |(key, value): (&String, &Option<String>)| is_invalid_text(key) || value.as_deref().is_some_and(is_invalid_text);
         if record.labels.as_ref().is_some_and(|labels| labels.len() > LABELS_MAX || labels.iter().any(too_long)) {
-            return Outcome::refused("invalid", invalid_labels());
+            return CommandOutcome::refused("invalid", invalid_labels());
         }
         if self.tokens.len() >= TOKENS_MAX {
             let stamp = self.stamp_ms;
@@ -72,7 +72,7 @@ impl State {
             let oldest = self.tokens.values().filter(is_spent).min_by_key(|t| t.created_ms).map(|t| t.id.clone());
             match oldest {
                 Some(oldest) => self.tokens.remove(&oldest),
-                None => return Outcome::because(Reason::TooManyTokens { max: TOKENS_MAX }),
+                None => return CommandOutcome::because(RefusalReason::TooManyTokens { max: TOKENS_MAX }),
             };
         }
         record.expires_ms = self.stamp_ms + ttl_ms;
@@ -80,7 +80,7 @@ impl State {
         self.tokens.insert(id.clone(), record);
         // The command may contain a hash instead of a key, if it was proposed before `kinds::TOKEN_KEYS` was allowed.
         self.keep_only_keys_of_tokens();
-        Outcome::TokenCreated { id }
+        CommandOutcome::TokenCreated { id }
     }
 
     /// The token with this key. Also finds tokens for which an earlier build stored only a hash.
@@ -92,7 +92,7 @@ impl State {
         self.tokens.values().find(is_it)
     }
 
-    pub(in crate::logic::state) fn join(&mut self, credential: &Credential, mut joiner: Joiner) -> Outcome {
+    pub(in crate::logic::state) fn join(&mut self, credential: &JoinCredential, mut joiner: JoiningNode) -> CommandOutcome {
         if let Err(refused) = well_formed(&joiner) {
             return refused;
         }
@@ -101,29 +101,29 @@ impl State {
             // accepted, too, because the node's machine may have stopped since the first request.
             let again = known.public_key == joiner.public_key && matches!(known.state, NodeState::Joining | NodeState::Lost);
             return match again {
-                true => Outcome::Joined { node: joiner.id, stamp_ms: known.joined_ms },
-                false => Outcome::refused("taken", format!("node {} is in the cluster already", joiner.id)),
+                true => CommandOutcome::Joined { node: joiner.id, stamp_ms: known.joined_ms },
+                false => CommandOutcome::refused("taken", format!("node {} is in the cluster already", joiner.id)),
             };
         }
         if self.removed.contains(&joiner.id) {
-            return Outcome::refused(
+            return CommandOutcome::refused(
                 "removed",
                 format!("node {} was removed from the cluster; to join as a new one, delete its data dir", joiner.id),
             );
         }
         if self.nodes.values().any(|n| n.public_key == joiner.public_key) {
-            return Outcome::refused("taken", "another node has this key".into());
+            return CommandOutcome::refused("taken", "another node has this key".into());
         }
         if self.nodes.len() >= self.capacity().nodes {
-            return Outcome::because(Reason::TooManyNodes { max: self.capacity().nodes });
+            return CommandOutcome::because(RefusalReason::TooManyNodes { max: self.capacity().nodes });
         }
         if joiner.commands_known < self.kinds_in_use {
             let why = format!("this build understands commands up to {}, the cluster uses {}", joiner.commands_known, self.kinds_in_use);
-            return Outcome::refused("too_old", why);
+            return CommandOutcome::refused("too_old", why);
         }
         let admitted = match credential {
-            Credential::Token(id) => self.use_token(id, &mut joiner),
-            Credential::Launch(operation) => self.use_launch(*operation, joiner.id),
+            JoinCredential::Token(id) => self.use_token(id, &mut joiner),
+            JoinCredential::Launch(operation) => self.use_launch(*operation, joiner.id),
         };
         let admitted = match admitted {
             Ok(role) => role,
@@ -134,77 +134,79 @@ impl State {
             joiner.name = numbered(&joiner.name, joiner.id);
         }
         match credential {
-            Credential::Launch(operation) => {
+            JoinCredential::Launch(operation) => {
                 joiner.instance = self.instances.get(operation).and_then(|i| i.id.clone()).or(joiner.instance);
             }
             // Only a launch token proves which machine a node runs on.
-            Credential::Token(_) if self.allows(kinds::TOKEN_LIMITS) => joiner.instance = None,
-            Credential::Token(_) => {}
+            JoinCredential::Token(_) if self.allows(kinds::TOKEN_LIMITS) => joiner.instance = None,
+            JoinCredential::Token(_) => {}
         }
         let id = joiner.id;
         let limits = match credential {
-            Credential::Token(token) if self.allows(kinds::DESCRIPTIONS) => self.tokens.get(token).and_then(|token| token.labels.clone()),
+            JoinCredential::Token(token) if self.allows(kinds::DESCRIPTIONS) => {
+                self.tokens.get(token).and_then(|token| token.labels.clone())
+            }
             _ => None,
         };
         self.nodes.insert(id, NodeRecord { label_limits: limits, ..record(joiner, admitted, self.stamp_ms) });
-        Outcome::Joined { node: id, stamp_ms: self.stamp_ms }
+        CommandOutcome::Joined { node: id, stamp_ms: self.stamp_ms }
     }
 
     /// Returns true if this credential would admit the node now, or if the node was already admitted and may repeat its request. This is
     /// only a check. It does not use up the credential, and `join` makes the final decision.
-    pub(crate) fn invites(&self, credential: &Credential, node: NodeId, now_ms: u64) -> bool {
+    pub(crate) fn invites(&self, credential: &JoinCredential, node: NodeId, now_ms: u64) -> bool {
         let joins_again = self.nodes.get(&node).is_some_and(|known| matches!(known.state, NodeState::Joining | NodeState::Lost));
         joins_again
             || match credential {
-                Credential::Token(id) => self.tokens.get(id).is_some_and(|token| token.uses_left > 0 && token.expires_ms > now_ms),
-                Credential::Launch(operation) => self
+                JoinCredential::Token(id) => self.tokens.get(id).is_some_and(|token| token.uses_left > 0 && token.expires_ms > now_ms),
+                JoinCredential::Launch(operation) => self
                     .instances
                     .get(operation)
                     .is_some_and(|instance| instance.node.is_none() && instance.desired != InstanceDesired::Terminated),
             }
     }
 
-    fn use_token(&mut self, id: &str, joiner: &mut Joiner) -> Result<Role, Outcome> {
+    fn use_token(&mut self, id: &str, joiner: &mut JoiningNode) -> Result<Role, CommandOutcome> {
         let stamp = self.stamp_ms;
         let Some(token) = self.tokens.get_mut(id) else {
-            return Err(Outcome::refused("token_unknown", "the token is not of this cluster, or was revoked".into()));
+            return Err(CommandOutcome::refused("token_unknown", "the token is not of this cluster, or was revoked".into()));
         };
         if token.expires_ms <= stamp {
-            return Err(Outcome::refused("token_expired", format!("token {id} expired")));
+            return Err(CommandOutcome::refused("token_expired", format!("token {id} expired")));
         }
         if token.uses_left == 0 {
-            return Err(Outcome::refused("token_used", format!("token {id} was used already")));
+            return Err(CommandOutcome::refused("token_used", format!("token {id} was used already")));
         }
         if let Some(labels) = &token.labels {
-            joiner.labels = granted(labels, &joiner.labels).map_err(|why| Outcome::refused("invalid", why))?;
+            joiner.labels = granted(labels, &joiner.labels).map_err(|why| CommandOutcome::refused("invalid", why))?;
         }
         token.uses_left -= 1;
         Ok(token.role)
     }
 
     /// Uses a launch token. The token admits only one node, and is valid until its machine has ended or is marked for it.
-    fn use_launch(&mut self, operation: OperationId, node: NodeId) -> Result<Role, Outcome> {
+    fn use_launch(&mut self, operation: OperationId, node: NodeId) -> Result<Role, CommandOutcome> {
         // A late repetition of an ended launch may make another machine, which is a stray.
         let ends_with_machine = self.allows(kinds::SCRIPT_PROVIDER);
         let Some(instance) = self.instances.get_mut(&operation) else {
-            return Err(Outcome::refused("token_unknown", "the launch this token belongs to is not known".into()));
+            return Err(CommandOutcome::refused("token_unknown", "the launch this token belongs to is not known".into()));
         };
         if instance.desired == InstanceDesired::Terminated || ends_with_machine && instance.ended() {
-            return Err(Outcome::refused("token_expired", "the instance of this token is being terminated".into()));
+            return Err(CommandOutcome::refused("token_expired", "the instance of this token is being terminated".into()));
         }
         if instance.node.is_some() {
-            return Err(Outcome::refused("token_used", "the token of this launch was used already".into()));
+            return Err(CommandOutcome::refused("token_used", "the token of this launch was used already".into()));
         }
         instance.node = Some(node);
         Ok(Role::Manager)
     }
 
-    pub(in crate::logic::state) fn node_remove(&mut self, id: NodeId) -> Outcome {
+    pub(in crate::logic::state) fn node_remove(&mut self, id: NodeId) -> CommandOutcome {
         if let Err(refused) = self.check_data(id) {
             return refused;
         }
         let Some(node) = self.nodes.get_mut(&id) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         if let Some(instance) = self.instances.values_mut().find(|i| i.node == Some(id)) {
             instance.desired = InstanceDesired::Terminated;
@@ -216,7 +218,7 @@ impl State {
                 let name = node.name.clone();
                 self.event("node.leaving", &name, "gives up its seat first");
             }
-            return Outcome::Done;
+            return CommandOutcome::Done;
         }
         let node = self.nodes.remove(&id).expect("just seen");
         self.removed.push_back(id);
@@ -227,7 +229,7 @@ impl State {
         let why = if never_came { "it was let in and never reported" } else { "removed from the cluster" };
         self.event("node.left", &node.name, why);
         self.forget_given_up_on(id);
-        Outcome::Done
+        CommandOutcome::Done
     }
 }
 
@@ -269,8 +271,8 @@ fn invalid_labels() -> String {
     format!("at most {LABELS_MAX} labels of {NAME_BYTES_MAX} printable bytes each")
 }
 
-fn well_formed(joiner: &Joiner) -> Result<(), Outcome> {
-    let refuse = |why: String| Err(Outcome::refused("invalid", why));
+fn well_formed(joiner: &JoiningNode) -> Result<(), CommandOutcome> {
+    let refuse = |why: String| Err(CommandOutcome::refused("invalid", why));
     if joiner.public_key.len() != 32 {
         return refuse(format!("a node's key is an ed25519 key of 32 bytes, this one has {}", joiner.public_key.len()));
     }

@@ -6,7 +6,7 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome},
+    state::{State, apply::CommandOutcome},
 };
 use disco_model::{
     base::{codec, ids::NodeId},
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, VecDeque};
 const LEADERS_KEPT: usize = 64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Lineage {
+pub struct LeaderHistory {
     /// The newest `Leading` entries, oldest first, each with a digest of itself and all earlier ones.
     #[n(0)]
     leaders: VecDeque<(LogPosition, u64)>,
@@ -62,15 +62,15 @@ impl State {
         self.has_forked_from(other, applied) || other.epoch == self.epoch && other.is_in_group && other.applied.index >= applied
     }
 
-    pub(in crate::logic::state) fn node_differed(&mut self, id: NodeId, had_writes: bool) -> Outcome {
+    pub(in crate::logic::state) fn node_differed(&mut self, id: NodeId, had_writes: bool) -> CommandOutcome {
         let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         let differed = &mut self.lineage.get_or_insert_default().differed;
         differed.retain(|node, _| self.nodes.contains_key(node));
         differed.insert(id, (self.stamp_ms, had_writes));
         self.event("node.differed", &node, &Problem::set_aside(node.clone(), had_writes).to_string());
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// The nodes that had to set their data aside, each with the cluster's time at that moment.

@@ -3,7 +3,7 @@
 use super::{join, join::numbered};
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome},
+    state::{State, apply::CommandOutcome},
 };
 use disco_model::{
     base::{ids::NodeId, limits::LABELS_MAX},
@@ -42,15 +42,15 @@ impl State {
         Ok((name != node.name || labels != node.labels).then_some((name, labels)))
     }
 
-    pub(in crate::logic::state) fn node_describe(&mut self, id: NodeId, name: &str, labels: &Labels) -> Outcome {
-        let Some(node) = self.nodes.get(&id) else { return Outcome::refused("not_found", format!("no node {id}")) };
+    pub(in crate::logic::state) fn node_describe(&mut self, id: NodeId, name: &str, labels: &Labels) -> CommandOutcome {
+        let Some(node) = self.nodes.get(&id) else { return CommandOutcome::refused("not_found", format!("no node {id}")) };
         match self.description_of(node, name, labels) {
-            Err(why) => Outcome::refused("invalid", why),
-            Ok(None) => Outcome::Done,
+            Err(why) => CommandOutcome::refused("invalid", why),
+            Ok(None) => CommandOutcome::Done,
             Ok(Some((name, labels))) => {
                 let node = self.nodes.get_mut(&id).expect("just seen");
                 (node.name, node.labels) = (name, labels);
-                Outcome::Done
+                CommandOutcome::Done
             }
         }
     }

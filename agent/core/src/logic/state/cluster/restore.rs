@@ -6,7 +6,7 @@
 
 use crate::logic::{
     kinds,
-    seal::{Sealer, derived_key},
+    seal::{SecretCipher, derived_key},
     state::State,
 };
 use disco_model::{
@@ -19,18 +19,18 @@ use disco_model::{
     cluster::node::NodeState,
     command::KINDS_KNOWN,
     projects::{
-        project::Project,
+        project::ProjectName,
         secret::{SecretName, SecretValue},
     },
     services::{
-        container::{LocalFiles, MountSource, Packed, image_name},
+        container::{LocalFiles, MountSource, PackedContent, image_name},
         service::single_of,
         service_record::ServiceRecord,
     },
     volumes::{
         backup_options::Bucket,
-        copies::{CopyRecord, EarlierCopy, Keeper, LATEST, Repository},
-        local_files::{FileList, Found},
+        copies::{CopyRecord, EarlierCopy, LATEST, Repository, RepositoryLocation},
+        local_files::{FileList, LocalPathContent},
     },
 };
 use minicbor::{Decode, Encode};
@@ -59,7 +59,7 @@ pub struct ClusterBackup {
 
 /// The backup from which a cluster was restored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Origin {
+pub struct RestoreOrigin {
     #[n(0)]
     pub cluster: ClusterId,
     /// See [`ClusterBackup::index`].
@@ -97,7 +97,7 @@ impl ClusterBackup {
         if state.kinds_allowed() > KINDS_KNOWN {
             return Err(ClusterBackupError::TooNew);
         }
-        let sealer = Sealer::new(key);
+        let sealer = SecretCipher::new(key);
         let has_secrets = state.secrets.iter().flatten().all(|(name, record)| sealer.open(&codec::encode(name), &record.sealed).is_some());
         let has_specs = state.services.values().all(|service| service.specs.contains_key(&service.version));
         if key.len() != 32 || !has_secrets || !has_specs || backup.index > u64::MAX / 2 {
@@ -113,9 +113,9 @@ impl ClusterBackup {
 
     /// The value of the secret with the key for [`ClusterBackup::folder`].
     pub fn folder_key(&self) -> Option<SecretValue> {
-        let name = SecretName::new(Project::FIRST, &self.folder()?.key);
+        let name = SecretName::new(ProjectName::FIRST, &self.folder()?.key);
         let sealed = &self.state.secrets.as_ref()?.get(&name)?.sealed;
-        Sealer::new(self.secrets_key.as_bytes()).open(&codec::encode(&name), sealed).map(SecretValue::new)
+        SecretCipher::new(self.secrets_key.as_bytes()).open(&codec::encode(&name), sealed).map(SecretValue::new)
     }
 
     /// It does not depend on the backup's passphrase, so the images need no new upload when that changes.
@@ -131,7 +131,9 @@ impl ClusterBackup {
     /// The folders of clusters in which the nodes' role must read copies, as `BUCKET/CLUSTER`.
     pub fn folders_for_role(&self) -> BTreeSet<String> {
         let folder = |copies: &Repository| match &copies.keeper {
-            Keeper::Bucket(bucket) if bucket.uses_role() => Some(bucket.folder_of(copies.origin.unwrap_or(self.state.cluster)).path),
+            RepositoryLocation::Bucket(bucket) if bucket.uses_role() => {
+                Some(bucket.folder_of(copies.origin.unwrap_or(self.state.cluster)).path)
+            }
             _ => None,
         };
         self.state.repositories().filter_map(|(_, copies)| folder(copies)).collect()
@@ -150,10 +152,10 @@ impl ClusterBackup {
     /// had. `equal` returns the digests of the folder's files if their content is that of the mount. It gets the name of the service, too.
     ///
     /// Any other mount takes what the next `disco apply` sends.
-    pub fn adopt_files(&mut self, mut equal: impl FnMut(&str, &LocalFiles) -> Option<Packed>) {
+    pub fn adopt_files(&mut self, mut equal: impl FnMut(&str, &LocalFiles) -> Option<PackedContent>) {
         let state = &mut self.state;
         let newest_list =
-            |project: &Project| Some(FileList::of(&state.script_of(project)?.sets.iter().max_by_key(|set| set.version)?.files));
+            |project: &ProjectName| Some(FileList::of(&state.script_of(project)?.sets.iter().max_by_key(|set| set.version)?.files));
         let lists: BTreeMap<_, _> = state.projects().filter_map(|project| Some((project.clone(), newest_list(project)?))).collect();
         let changed = change_local_files(&mut state.services, |service, files| {
             if files.packed.is_none() {
@@ -163,9 +165,9 @@ impl ClusterBackup {
                 files.packed = Some(packed);
                 let pushed = state.images.as_mut().and_then(|images| images.get_mut(&image_name(&files.path)));
                 pushed.into_iter().for_each(|pushed| pushed.digest = packed.image);
-            } else if let (Some(fingerprint), Some(list)) = (files.fingerprint.take(), lists.get(&Project::of(service)))
+            } else if let (Some(fingerprint), Some(list)) = (files.fingerprint.take(), lists.get(&ProjectName::of(service)))
                 && list.fingerprints.get(files.written_path()) == Some(&fingerprint)
-                && let Some(Found::File(packed) | Found::Folder(Some(packed))) = list.found.get(files.written_path())
+                && let Some(LocalPathContent::File(packed) | LocalPathContent::Folder(Some(packed))) = list.found.get(files.written_path())
             {
                 // An apply from the old folder changes no module, and sends what the list names.
                 files.packed = Some(*packed);
@@ -198,7 +200,7 @@ impl State {
     }
 
     /// Makes the scripts of these projects declare their services again.
-    fn forget_digests(&mut self, projects: BTreeSet<Project>) {
+    fn forget_digests(&mut self, projects: BTreeSet<ProjectName>) {
         for project in projects {
             self.script_mut(&project).into_iter().for_each(|script| script.digest = UNKNOWN_DIGEST);
         }
@@ -224,7 +226,7 @@ impl State {
     }
 
     /// Restores a backup into this state. Gives a new seat to `me`, the only node, and returns the seat. `nodes`: see
-    /// [`Origin::awaited_nodes`].
+    /// [`RestoreOrigin::awaited_nodes`].
     ///
     /// The code lists every field of the state on purpose. If a field is added, this function fails to compile until the author decides
     /// whether to restore the field.
@@ -243,7 +245,7 @@ impl State {
         (self.services, self.tasks, self.last_task, self.users, self.volumes) = (services, tasks, last_task, users, volumes);
         (self.secrets, self.certificates, self.dns_names) = (secrets, certificates, dns_names);
         self.kinds_in_use = self.kinds_in_use.max(kinds_in_use);
-        self.origin = Some(Origin { cluster, index: backup.index, awaited_nodes: nodes });
+        self.origin = Some(RestoreOrigin { cluster, index: backup.index, awaited_nodes: nodes });
         self.count_awaited_nodes(nodes);
         self.restore_services();
         self.tasks.values_mut().for_each(|task| task.address = None);
@@ -305,7 +307,7 @@ impl State {
     /// does not want to wait for more.
     pub(in crate::logic::state) fn count_awaited_nodes(&mut self, wanted: u32) {
         let ready = self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
-        if let Some(Origin { awaited_nodes, .. }) = &mut self.origin {
+        if let Some(RestoreOrigin { awaited_nodes, .. }) = &mut self.origin {
             *awaited_nodes = Some(wanted.min(*awaited_nodes)).filter(|awaited| *awaited > ready).unwrap_or(0);
         }
     }
@@ -319,7 +321,10 @@ impl State {
 
 /// Calls `change` for each mount of local files in all versions of all services, with the service's name. Returns the projects in which
 /// it has changed the digests of a mount.
-fn change_local_files(services: &mut BTreeMap<String, ServiceRecord>, mut change: impl FnMut(&str, &mut LocalFiles)) -> BTreeSet<Project> {
+fn change_local_files(
+    services: &mut BTreeMap<String, ServiceRecord>,
+    mut change: impl FnMut(&str, &mut LocalFiles),
+) -> BTreeSet<ProjectName> {
     let mut changed = BTreeSet::new();
     for service in services.values_mut() {
         let containers = service.specs.values_mut().filter_map(|spec| spec.container.as_mut());
@@ -328,7 +333,7 @@ fn change_local_files(services: &mut BTreeMap<String, ServiceRecord>, mut change
             let before = (files.packed, files.fingerprint);
             change(&service.name, files);
             if before != (files.packed, files.fingerprint) {
-                changed.insert(Project::of(&service.name));
+                changed.insert(ProjectName::of(&service.name));
             }
         }
     }

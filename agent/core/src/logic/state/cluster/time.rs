@@ -1,20 +1,20 @@
 //! Sets the cluster's time back when most voters' clocks agree on an earlier time.
 
-use crate::logic::state::{State, apply::Outcome};
+use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::units::rough,
     cluster::{admin::Admins, token::TokenRecord},
-    volumes::{update_copy::UpdateCopyStep, volume::GivenUpVolume},
+    volumes::{update_copy::UpdateCopyStep, volume::TrashedVolume},
 };
 
 /// The cluster's time goes back from `from` to `to`.
 #[derive(Clone, Copy, Debug)]
-pub struct SetBack {
+pub struct ClockSetBack {
     pub from: u64,
     pub to: u64,
 }
 
-impl SetBack {
+impl ClockSetBack {
     /// Corrects one time stamp. A stamp later than `to` was made while the cluster's time was wrong, so it is moved back by the same amount
     /// as the cluster's time. As a result, no record seems older than it did before.
     pub fn correct(self, stamp_ms: &mut u64) {
@@ -51,10 +51,10 @@ impl SetBack {
 impl State {
     /// Sets the cluster's time back to `to`. The code lists every field of the state on purpose. If a field is added, this function fails
     /// to compile until the author decides whether the field contains times.
-    pub(in crate::logic::state) fn clock_set_back(&mut self, to: u64) -> Outcome {
-        let by = SetBack { from: self.stamp_ms, to };
+    pub(in crate::logic::state) fn clock_set_back(&mut self, to: u64) -> CommandOutcome {
+        let by = ClockSetBack { from: self.stamp_ms, to };
         if to >= by.from {
-            return Outcome::Done;
+            return CommandOutcome::Done;
         }
         #[rustfmt::skip]
         let State {
@@ -86,7 +86,7 @@ impl State {
             let writers = volumes.by_name.values_mut().flat_map(|volume| volume.writers.iter_mut().flatten());
             writers.for_each(|writer| by.correct(&mut writer.since_ms));
             volumes.disks.values_mut().for_each(|disk| by.correct(&mut disk.since_ms));
-            for GivenUpVolume { record, since_ms, .. } in volumes.given_up.values_mut() {
+            for TrashedVolume { record, since_ms, .. } in volumes.given_up.values_mut() {
                 by.correct(&mut record.made_ms);
                 record.restored_ms.iter_mut().for_each(|at| by.correct(at));
                 by.correct(since_ms);
@@ -109,6 +109,6 @@ impl State {
         others.chain([script]).flat_map(|script| &mut script.sets).for_each(|set| by.correct(&mut set.pushed_ms));
         let text = format!("it was {} ahead of most managers' clocks", rough(by.from - to));
         self.event("cluster.clock", "", &format!("the cluster's time was set back: {text}"));
-        Outcome::Done
+        CommandOutcome::Done
     }
 }

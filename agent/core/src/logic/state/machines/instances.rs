@@ -2,7 +2,7 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome},
+    state::{State, apply::CommandOutcome},
 };
 use disco_model::{
     base::{
@@ -11,7 +11,7 @@ use disco_model::{
     },
     cluster::node::NodeState,
     machines::instance::{EndReason, InstanceDesired, InstanceRecord, InstanceState},
-    refusal::Reason,
+    refusal::RefusalReason,
 };
 
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ impl State {
         None
     }
 
-    pub(in crate::logic::state) fn launch(&mut self, index: u64, ordinal: u32, parameters: BTreeMap<String, String>) -> Outcome {
+    pub(in crate::logic::state) fn launch(&mut self, index: u64, ordinal: u32, parameters: BTreeMap<String, String>) -> CommandOutcome {
         let stamp = self.stamp_ms;
         // Keep the times of the last `kept` launches even if they seem older than an hour. The cluster's time may have jumped ahead, and
         // then these launches must still count towards the hourly limit.
@@ -65,10 +65,10 @@ impl State {
             self.launches.pop_front();
         }
         if let Some(why) = self.launch_obstacle(stamp) {
-            return Outcome::refused("limit", why);
+            return CommandOutcome::refused("limit", why);
         }
         if ordinal != self.next_ordinal {
-            return Outcome::refused("stale", format!("the next ordinal is {}", self.next_ordinal));
+            return CommandOutcome::refused("stale", format!("the next ordinal is {}", self.next_ordinal));
         }
         self.launches.push_back(stamp);
         self.next_ordinal += 1;
@@ -88,16 +88,16 @@ impl State {
             site: None,
         };
         self.instances.insert(operation, record);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(in crate::logic::state) fn instance_set(&mut self, id: &str, desired: InstanceDesired) -> Outcome {
+    pub(in crate::logic::state) fn instance_set(&mut self, id: &str, desired: InstanceDesired) -> CommandOutcome {
         let known = |i: &&InstanceRecord| i.id.as_deref() == Some(id) || i.pending_name() == id;
         let Some(instance) = self.instances.values().find(known) else {
-            return Outcome::because(Reason::NoInstance { instance: id.to_owned() });
+            return CommandOutcome::because(RefusalReason::NoInstance { instance: id.to_owned() });
         };
         if instance.desired == InstanceDesired::Terminated && desired != InstanceDesired::Terminated {
-            return Outcome::refused("invalid", format!("instance `{id}` is being terminated"));
+            return CommandOutcome::refused("invalid", format!("instance `{id}` is being terminated"));
         }
         if let Some(refused) = instance.node.filter(|_| desired == InstanceDesired::Terminated).and_then(|node| self.check_data(node).err())
         {
@@ -113,14 +113,14 @@ impl State {
         if let Some(node) = node.filter(|_| wanted_again).and_then(|id| self.nodes.get_mut(&id)) {
             node.since_ms = self.stamp_ms;
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Marks a machine for termination, as proposed by the leader's plan. If the reason no longer applies, the machine is kept.
-    pub(in crate::logic::state) fn instance_end(&mut self, operation: OperationId, why: EndReason) -> Outcome {
+    pub(in crate::logic::state) fn instance_end(&mut self, operation: OperationId, why: EndReason) -> CommandOutcome {
         let (machines, desired) = (self.machines().count(), self.desired_nodes as usize);
         let Some(instance) = self.instances.get(&operation).filter(|i| !i.ended()) else {
-            return Outcome::refused("not_found", format!("no instance of operation {operation}"));
+            return CommandOutcome::refused("not_found", format!("no instance of operation {operation}"));
         };
         if let Some(refused) = instance.node.and_then(|node| self.check_data(node).err()) {
             return refused;
@@ -128,11 +128,11 @@ impl State {
         let node = instance.node.and_then(|node| self.nodes.get(&node));
         let is_back = node.is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining));
         let text = match why {
-            EndReason::TooMany if machines <= desired => return Outcome::refused("stale", format!("{desired} nodes are wanted")),
+            EndReason::TooMany if machines <= desired => return CommandOutcome::refused("stale", format!("{desired} nodes are wanted")),
             EndReason::TooMany => format!("{machines} machines are more than the {desired} wanted"),
-            EndReason::Lost if is_back => return Outcome::refused("stale", "its node is back".into()),
+            EndReason::Lost if is_back => return CommandOutcome::refused("stale", "its node is back".into()),
             EndReason::Lost => "its node was lost for longer than replace_after: another machine takes its place".into(),
-            EndReason::NeverJoined if instance.node.is_some() => return Outcome::refused("stale", "its node joined".into()),
+            EndReason::NeverJoined if instance.node.is_some() => return CommandOutcome::refused("stale", "its node joined".into()),
             EndReason::NeverJoined => "no node joined from it within replace_after: another machine takes its place".into(),
         };
         let name = instance.id.clone().unwrap_or_else(|| instance.pending_name());
@@ -140,7 +140,7 @@ impl State {
             instance.desired = InstanceDesired::Terminated;
         }
         self.event("instance.ending", &name, &text);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     pub(in crate::logic::state) fn instance_seen(
@@ -150,13 +150,13 @@ impl State {
         address: String,
         seen: InstanceState,
         problem: &str,
-    ) -> Outcome {
+    ) -> CommandOutcome {
         let (stamp, knows_twins) = (self.stamp_ms, self.allows(kinds::SCRIPT_PROVIDER));
         let Some(instance) = self.instances.get_mut(&operation) else {
-            return Outcome::refused("not_found", format!("no operation {operation}"));
+            return CommandOutcome::refused("not_found", format!("no operation {operation}"));
         };
         if instance.ended() {
-            return Outcome::refused("stale", format!("operation {operation} has ended"));
+            return CommandOutcome::refused("stale", format!("operation {operation} has ended"));
         }
         let is_twin = knows_twins && id.is_some() && instance.id.is_some() && id != instance.id;
         if id.is_some() {
@@ -186,7 +186,7 @@ impl State {
             _ => {}
         }
         self.forget_ended();
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Records that the provider refused a launch. Because no machine was created, the launch does not count towards the hourly limit. If

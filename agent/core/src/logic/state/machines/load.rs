@@ -1,6 +1,6 @@
 //! Applies what the leader has decided from the load, and says which machines the load may never end.
 
-use crate::logic::state::{State, apply::Outcome};
+use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     cluster::settings::Settings,
@@ -13,11 +13,12 @@ use disco_model::{
 };
 
 impl State {
-    pub(in crate::logic::state) fn follow_load(&mut self, change: LoadChange) -> Outcome {
-        self.try_follow_load(change).unwrap_or_else(|| Outcome::refused("stale", "the cluster has changed since this decision".into()))
+    pub(in crate::logic::state) fn follow_load(&mut self, change: LoadChange) -> CommandOutcome {
+        self.try_follow_load(change)
+            .unwrap_or_else(|| CommandOutcome::refused("stale", "the cluster has changed since this decision".into()))
     }
 
-    fn try_follow_load(&mut self, change: LoadChange) -> Option<Outcome> {
+    fn try_follow_load(&mut self, change: LoadChange) -> Option<CommandOutcome> {
         match change {
             LoadChange::Replicas { service: name, count, why } => {
                 let service = self.services.get_mut(&name).filter(|service| service.replicas_by_hand.is_none())?;
@@ -50,7 +51,7 @@ impl State {
                 self.event("cluster.scaled", "", &format!("keeps {} nodes", self.desired_nodes));
             }
         }
-        Some(Outcome::Done)
+        Some(CommandOutcome::Done)
     }
 
     /// The data that keeps this node's machine, for people. Nobody is asked before the load ends a machine, so this counts more than

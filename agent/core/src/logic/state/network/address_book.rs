@@ -2,7 +2,7 @@
 
 use disco_model::{
     base::ids::{NodeId, TaskNumber},
-    network::table::{Address, BLOCK_MASK, BLOCKS},
+    network::table::{BLOCK_MASK, BLOCKS, Ipv4Address},
 };
 use minicbor::{Decode, Encode};
 use std::{
@@ -21,7 +21,7 @@ const FEW_BLOCKS: usize = DOUBTS_MAX / 8;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AddressBook {
     #[n(0)]
-    pub range: Address,
+    pub range: Ipv4Address,
     #[n(1)]
     nodes: BTreeMap<NodeId, u16>,
     #[n(2)]
@@ -37,7 +37,7 @@ pub struct AddressBook {
     freed: VecDeque<u16>,
     /// Oldest first.
     #[n(6)]
-    doubts: VecDeque<Doubt>,
+    doubts: VecDeque<QuarantinedAddress>,
     /// The N in Compose's name PROJECT-SERVICE-N, unless it is 1.
     #[n(7)]
     pub(super) ordinals: BTreeMap<TaskNumber, u16>,
@@ -54,7 +54,7 @@ struct Holding {
 
 /// The address of a forgotten task that its node may still run, or start again from stored orders.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-struct Doubt {
+struct QuarantinedAddress {
     #[n(0)]
     offset: u16,
     #[n(1)]
@@ -64,7 +64,7 @@ struct Doubt {
     newest: TaskNumber,
 }
 
-pub(super) fn offset_of(address: Address) -> u16 {
+pub(super) fn offset_of(address: Ipv4Address) -> u16 {
     address.0 as u16
 }
 
@@ -73,15 +73,15 @@ fn block_of(offset: u16) -> u16 {
 }
 
 impl AddressBook {
-    pub(in crate::logic::state) fn at(&self, offset: u16) -> Address {
-        Address(self.range.0 + u32::from(offset))
+    pub(in crate::logic::state) fn at(&self, offset: u16) -> Ipv4Address {
+        Ipv4Address(self.range.0 + u32::from(offset))
     }
 
-    pub(super) fn of_node(&self, node: NodeId) -> Option<Address> {
+    pub(super) fn of_node(&self, node: NodeId) -> Option<Ipv4Address> {
         self.nodes.get(&node).map(|offset| self.at(*offset))
     }
 
-    pub fn blocks_of(&self, service: &str) -> impl Iterator<Item = Address> {
+    pub fn blocks_of(&self, service: &str) -> impl Iterator<Item = Ipv4Address> {
         self.services.get(service).into_iter().flat_map(|holding| &holding.blocks).map(|block| self.at(*block))
     }
 
@@ -137,7 +137,7 @@ impl AddressBook {
     }
 
     /// Frees the further blocks that have no task. Callers may remember addresses in them, so this is only for a shortage.
-    pub(super) fn free_spare_blocks(&mut self, of_tasks: impl Iterator<Item = Address>) {
+    pub(super) fn free_spare_blocks(&mut self, of_tasks: impl Iterator<Item = Ipv4Address>) {
         let needed: BTreeSet<u16> = of_tasks.map(|address| offset_of(address.block())).collect();
         for Holding { blocks, vacated } in self.services.values_mut() {
             self.freed.extend(blocks.extract_if(1.., |block| !needed.contains(block)));
@@ -146,7 +146,7 @@ impl AddressBook {
     }
 
     /// An address for a task of the service that is not among `taken`. It may lie in a block that is still free.
-    pub(in crate::logic::state) fn find(&self, service: &str, taken: impl Iterator<Item = Address>) -> Option<Address> {
+    pub(in crate::logic::state) fn find(&self, service: &str, taken: impl Iterator<Item = Ipv4Address>) -> Option<Ipv4Address> {
         let taken: BTreeSet<u16> = taken.map(offset_of).chain(self.doubts.iter().map(|doubt| doubt.offset)).collect();
         let Holding { blocks, vacated } = self.services.get(service)?;
         let all = blocks.iter().copied().chain(self.free_blocks()).flat_map(|block| FOR_TASKS.map(move |at| block + at));
@@ -154,7 +154,7 @@ impl AddressBook {
     }
 
     /// Records that a task has got an address from `find`.
-    pub(super) fn claim(&mut self, service: &str, address: Address) {
+    pub(super) fn claim(&mut self, service: &str, address: Ipv4Address) {
         let Some(holding) = self.services.get_mut(service) else { return };
         let offset = offset_of(address);
         holding.vacated.retain(|vacated| *vacated != offset);
@@ -163,15 +163,15 @@ impl AddressBook {
         }
     }
 
-    pub(super) fn vacate(&mut self, service: &str, address: Address) {
+    pub(super) fn vacate(&mut self, service: &str, address: Ipv4Address) {
         self.services.get_mut(service).into_iter().for_each(|holding| holding.vacated.push(offset_of(address)));
     }
 
-    pub(super) fn doubt(&mut self, address: Address, node: NodeId, newest: TaskNumber) {
+    pub(super) fn doubt(&mut self, address: Ipv4Address, node: NodeId, newest: TaskNumber) {
         if self.doubts.len() == DOUBTS_MAX {
             self.doubts.pop_front();
         }
-        self.doubts.push_back(Doubt { offset: offset_of(address), node, newest });
+        self.doubts.push_back(QuarantinedAddress { offset: offset_of(address), node, newest });
     }
 
     /// A node takes up a task only after it has stored the orders with it, and has ended all tasks that are not in these orders.

@@ -5,13 +5,13 @@
 use super::address_book::offset_of;
 use crate::logic::{
     kinds,
-    state::{State, services::declarations::Cause},
+    state::{State, services::declarations::VersionCause},
 };
 use core::net::SocketAddrV4;
 use disco_model::{
     base::ids::TaskNumber,
     cluster::node::NodeRecord,
-    network::table::Address,
+    network::table::Ipv4Address,
     problem::Problem,
     services::{service::ServiceSpec, task::TaskRecord},
 };
@@ -47,39 +47,40 @@ impl State {
         }
     }
 
-    fn free_range(&self) -> Address {
+    fn free_range(&self) -> Ipv4Address {
         let outside = self.services.values().filter_map(|service| service.spec().external.as_deref());
-        let taken: BTreeSet<Address> = self.nodes.values().map(|node| node.address.as_str()).chain(outside).filter_map(range_of).collect();
-        let range = |second: u32| Address(10 << 24 | second << 16);
+        let taken: BTreeSet<Ipv4Address> =
+            self.nodes.values().map(|node| node.address.as_str()).chain(outside).filter_map(range_of).collect();
+        let range = |second: u32| Ipv4Address(10 << 24 | second << 16);
         let mut all = PREFERRED.into_iter().chain(214..256).chain((0..213).rev()).map(range);
         all.find(|range| !taken.contains(range)).unwrap_or(range(PREFERRED[0]))
     }
 
-    pub(in crate::logic::state) fn nodes_in(&self, range: Address) -> impl Iterator<Item = &NodeRecord> {
+    pub(in crate::logic::state) fn nodes_in(&self, range: Ipv4Address) -> impl Iterator<Item = &NodeRecord> {
         self.nodes.values().filter(move |node| range_of(&node.address) == Some(range))
     }
 
     /// The tasks that restart if the cluster gets this range.
-    pub(crate) fn tasks_outside(&self, range: Address) -> impl Iterator<Item = &TaskRecord> {
+    pub(crate) fn tasks_outside(&self, range: Ipv4Address) -> impl Iterator<Item = &TaskRecord> {
         let running = self.tasks.values().filter(|task| task.wanted && !task.seen.state.ended());
         running.filter(move |task| task.address.is_some_and(|address| address.range() != range))
     }
 
     /// A switch has one range, so the old tasks are cut off, and there is no point in replacing one after the other.
-    fn move_to_range(&mut self, range: Address) {
+    fn move_to_range(&mut self, range: Ipv4Address) {
         let (tasks, services): (Vec<_>, BTreeSet<_>) = self.tasks_outside(range).map(|task| (task.number, task.service.clone())).unzip();
         for name in services {
-            self.replace_tasks(&name, "the cluster has another `network_range`", Cause::Restart);
+            self.replace_tasks(&name, "the cluster has another `network_range`", VersionCause::Restart);
         }
         tasks.into_iter().for_each(|task| self.give_up_task(task));
         for address in self.tasks.values_mut().filter(|task| task.wanted).flat_map(|task| &mut task.address) {
-            *address = Address(range.0 + u32::from(offset_of(*address)));
+            *address = Ipv4Address(range.0 + u32::from(offset_of(*address)));
         }
         self.update_service_health();
     }
 
     /// The address for the service's next task: that of an ended predecessor if there is one.
-    fn next_address(&self, service: &str, follows: Option<TaskNumber>) -> Option<Address> {
+    fn next_address(&self, service: &str, follows: Option<TaskNumber>) -> Option<Ipv4Address> {
         let book = self.addresses.as_ref()?;
         let ended = self.tasks_of(service).filter(|task| has_let_go(task) && task.address.is_some());
         let before = ended.min_by_key(|task| (Some(task.number) != follows, task.hands_over.is_some()));
@@ -154,6 +155,6 @@ fn has_let_go(task: &TaskRecord) -> bool {
 }
 
 /// The /16 of `host:port`.
-fn range_of(address: &str) -> Option<Address> {
-    address.parse::<SocketAddrV4>().ok().map(|address| Address::from(*address.ip()).range())
+fn range_of(address: &str) -> Option<Ipv4Address> {
+    address.parse::<SocketAddrV4>().ok().map(|address| Ipv4Address::from(*address.ip()).range())
 }

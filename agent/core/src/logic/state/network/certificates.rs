@@ -2,7 +2,7 @@
 //! order comes too early. This ensures that neither a faulty plan nor a former leader can exceed the rate limits of a certificate
 //! authority. Exceeding them would leave a name without a certificate for a week.
 
-use crate::logic::state::{SetBack, State, apply::Outcome, events::bounded};
+use crate::logic::state::{ClockSetBack, State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::{
         codec,
@@ -13,11 +13,11 @@ use disco_model::{
     },
     network::{
         certificate::{
-            AcmeAccount, CertificateChange, CertificateOrder, CertificateProblem, CertificateRecord, Finalized, IssuedCertificate,
+            AcmeAccount, CertificateChange, CertificateOrder, CertificateProblem, CertificateRecord, FinalizedOrder, IssuedCertificate,
         },
         public::is_wildcard,
     },
-    projects::{project::Project, secret::SecretName},
+    projects::{project::ProjectName, secret::SecretName},
 };
 use std::collections::BTreeSet;
 
@@ -35,13 +35,13 @@ impl State {
         self.certificates.as_ref()?.account.as_ref()
     }
 
-    pub(in crate::logic::state) fn change_certificate(&mut self, change: CertificateChange) -> Outcome {
+    pub(in crate::logic::state) fn change_certificate(&mut self, change: CertificateChange) -> CommandOutcome {
         match change {
             CertificateChange::Account(account) => match &mut self.certificates.get_or_insert_default().account {
                 Some(_) => stale("the cluster has an account already"),
                 none => {
                     *none = Some(account);
-                    Outcome::Done
+                    CommandOutcome::Done
                 }
             },
             CertificateChange::Ordered { name, authority, url, key } => self.certificate_ordered(name, authority, url, key),
@@ -52,11 +52,11 @@ impl State {
             CertificateChange::Failed { name, why, wait_ms } => self.certificate_failed(name, &why, wait_ms),
             CertificateChange::Forget(name) => {
                 let known = self.certificates.as_mut().and_then(|certificates| certificates.by_name.remove(&name));
-                Outcome::Existed(known.is_some())
+                CommandOutcome::Existed(known.is_some())
             }
             CertificateChange::Brought { name, source, chain, key, from_ms, until_ms } => {
                 if chain.len() > CERTIFICATE_CHAIN_BYTES_MAX {
-                    return Outcome::refused("limit", format!("a certificate has at most {CERTIFICATE_CHAIN_BYTES_MAX} bytes"));
+                    return CommandOutcome::refused("limit", format!("a certificate has at most {CERTIFICATE_CHAIN_BYTES_MAX} bytes"));
                 }
                 let record = match self.certificate_entry(name.clone()) {
                     Ok(record) => record,
@@ -65,7 +65,7 @@ impl State {
                 record.issued = Some(IssuedCertificate { authority: source, chain, key, from_ms, until_ms });
                 (record.problem, record.order) = (None, None);
                 self.event("certificate.ready", &name, &format!("valid until {}", utc(until_ms)));
-                Outcome::Done
+                CommandOutcome::Done
             }
             CertificateChange::Unusable { name, source, why, again_ms } => {
                 let record = match self.certificate_entry(name.clone()) {
@@ -78,7 +78,7 @@ impl State {
                 if is_news {
                     self.event("certificate.failing", &name, &why);
                 }
-                Outcome::Done
+                CommandOutcome::Done
             }
         }
     }
@@ -88,7 +88,7 @@ impl State {
         self.services.values().find_map(|service| {
             let spec = service.spec();
             let secret = spec.public.as_ref()?.certificate.as_ref()?;
-            spec.public_hosts().any(|name| name == host).then(|| SecretName::new(Project::of(&service.name), secret))
+            spec.public_hosts().any(|name| name == host).then(|| SecretName::new(ProjectName::of(&service.name), secret))
         })
     }
 
@@ -122,16 +122,16 @@ impl State {
     }
 
     /// The record of a name. Creates it if it does not exist and there is room for it.
-    fn certificate_entry(&mut self, name: String) -> Result<&mut CertificateRecord, Outcome> {
+    fn certificate_entry(&mut self, name: String) -> Result<&mut CertificateRecord, CommandOutcome> {
         let certificates_max = self.capacity().certificates;
         let certificates = self.certificates.get_or_insert_default();
         if certificates.by_name.len() >= certificates_max && !certificates.by_name.contains_key(&name) {
-            return Err(Outcome::refused("limit", format!("a cluster keeps at most {certificates_max} certificates")));
+            return Err(CommandOutcome::refused("limit", format!("a cluster keeps at most {certificates_max} certificates")));
         }
         Ok(certificates.by_name.entry(name).or_default())
     }
 
-    fn certificate_ordered(&mut self, name: String, authority: String, url: String, key: Vec<u8>) -> Outcome {
+    fn certificate_ordered(&mut self, name: String, authority: String, url: String, key: Vec<u8>) -> CommandOutcome {
         let since_ms = self.stamp_ms;
         if self.certificate(&name).is_some_and(|record| record.order_at(&authority).is_some() || !record.may_order(&authority, since_ms)) {
             return stale("a certificate for this name cannot be ordered now");
@@ -141,10 +141,10 @@ impl State {
             Err(refused) => return refused,
         };
         record.order = Some(CertificateOrder { authority, url, key, since_ms, is_finalized: false });
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn certificate_finalize(&mut self, name: &str, url: &str) -> Outcome {
+    fn certificate_finalize(&mut self, name: &str, url: &str) -> CommandOutcome {
         let at_ms = self.stamp_ms;
         let record = self.certificates.as_mut().and_then(|certificates| certificates.by_name.get_mut(name));
         let Some(record) = record.filter(|record| record.order.as_ref().is_some_and(|order| order.url == url && !order.is_finalized))
@@ -157,21 +157,21 @@ impl State {
         }
         // The rate limit needs only the newest records of each authority, so drop older records. The list stays short, because another
         // authority is added to it only if the user changes the option `certificates`.
-        let of_authority = |one: &Finalized| one.authority == authority;
+        let of_authority = |one: &FinalizedOrder| one.authority == authority;
         if record.finalized.iter().filter(|one| of_authority(one)).count() >= CERTIFICATES_PER_NAME_MAX
             && let Some(oldest) = record.finalized.iter().position(of_authority)
         {
             record.finalized.remove(oldest);
         }
         record.finalized.retain(|one| one.at_ms + CERTIFICATES_COUNTED_MS > at_ms);
-        record.finalized.push(Finalized { authority, at_ms });
+        record.finalized.push(FinalizedOrder { authority, at_ms });
         record.order.iter_mut().for_each(|order| order.is_finalized = true);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn certificate_issued(&mut self, name: &str, url: &str, chain: String, from_ms: u64, until_ms: u64) -> Outcome {
+    fn certificate_issued(&mut self, name: &str, url: &str, chain: String, from_ms: u64, until_ms: u64) -> CommandOutcome {
         if chain.len() > CERTIFICATE_CHAIN_BYTES_MAX {
-            return Outcome::refused("limit", format!("a certificate has at most {CERTIFICATE_CHAIN_BYTES_MAX} bytes"));
+            return CommandOutcome::refused("limit", format!("a certificate has at most {CERTIFICATE_CHAIN_BYTES_MAX} bytes"));
         }
         let record = self.certificates.as_mut().and_then(|certificates| certificates.by_name.get_mut(name));
         let Some((record, order)) = record.and_then(|record| {
@@ -183,10 +183,10 @@ impl State {
         record.issued = Some(IssuedCertificate { authority: order.authority, chain, key: order.key, from_ms, until_ms });
         record.problem = None;
         self.event("certificate.ready", name, &format!("valid until {}", utc(until_ms)));
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn certificate_failed(&mut self, name: String, why: &str, wait_ms: Option<u64>) -> Outcome {
+    fn certificate_failed(&mut self, name: String, why: &str, wait_ms: Option<u64>) -> CommandOutcome {
         let now = self.stamp_ms;
         let record = match self.certificate_entry(name.clone()) {
             Ok(record) => record,
@@ -211,11 +211,11 @@ impl State {
         if is_news {
             self.event("certificate.failing", &name, &why);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 }
 
-impl SetBack {
+impl ClockSetBack {
     pub(in crate::logic::state) fn correct_certificate(self, record: &mut CertificateRecord) {
         // The times in `issued` are not corrected, because they come from the authority's clock.
         record.order.iter_mut().for_each(|order| self.correct(&mut order.since_ms));
@@ -224,6 +224,6 @@ impl SetBack {
     }
 }
 
-fn stale(why: &str) -> Outcome {
-    Outcome::refused("stale", why.into())
+fn stale(why: &str) -> CommandOutcome {
+    CommandOutcome::refused("stale", why.into())
 }

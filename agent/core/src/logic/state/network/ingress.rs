@@ -1,16 +1,16 @@
 //! Public names: which service has which name, and what a node must know to serve these names (`agent/model/src/network/ingress.rs`).
 
-use crate::logic::state::{State, apply::Outcome};
+use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::{address_range::AddressRange, ids::NodeId},
     network::{
         dns::DnsProvider,
-        ingress::{INGRESS_LABEL, IngressTable, Route, VisitorTrouble},
+        ingress::{INGRESS_LABEL, IngressRoute, IngressTable, VisitorProblem},
         public::{ANSWER_TIMEOUT_MS, PublicName},
         route_options::{ForwardAuth, RouteOptions},
     },
     projects::{
-        project::Project,
+        project::ProjectName,
         secret::{SecretName, SecretValue},
     },
     services::{
@@ -50,14 +50,15 @@ impl State {
         for (service, spec) in self.services.iter().map(|(name, service)| (name, service.spec())) {
             let Some(public) = &spec.public else { continue };
             if let Some(logs) = spec.logs.as_deref().filter(|logs| logs.requests == Some(true)) {
-                let secrets = logs.secrets().filter_map(|name| Some((name.clone(), open(&SecretName::new(Project::of(service), name))?)));
+                let secrets =
+                    logs.secrets().filter_map(|name| Some((name.clone(), open(&SecretName::new(ProjectName::of(service), name))?)));
                 request_logs.insert(service.clone(), (logs.clone(), secrets.collect()));
             }
             for route in public.all_routes().iter() {
                 // If the password's secret is not set, use an empty list of logins. An empty list refuses every visitor, whereas no list
                 // would admit everybody.
                 let logins =
-                    |name: &String| open(&SecretName::new(Project::of(service), name)).unwrap_or_else(|| SecretValue::new(Vec::new()));
+                    |name: &String| open(&SecretName::new(ProjectName::of(service), name)).unwrap_or_else(|| SecretValue::new(Vec::new()));
                 let logins = route.password.as_ref().map(logins);
                 let port = route.port.or_else(|| self.first_port(spec)).unwrap_or_default();
                 let tasks = listening(service, port);
@@ -67,7 +68,7 @@ impl State {
                     auth.port = self.auth_port(auth).unwrap_or_default();
                     listening(&auth.service, auth.port)
                 });
-                routes.extend(route.names.iter().map(|name| Route {
+                routes.extend(route.names.iter().map(|name| IngressRoute {
                     name: name.clone(),
                     service: service.clone(),
                     port,
@@ -108,17 +109,17 @@ impl State {
         ports
     }
 
-    pub(in crate::logic::state) fn node_visitors(&mut self, id: NodeId, trouble: VisitorTrouble) -> Outcome {
+    pub(in crate::logic::state) fn node_visitors(&mut self, id: NodeId, trouble: VisitorProblem) -> CommandOutcome {
         let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         match trouble {
-            VisitorTrouble::Limit(limit) => self.event("ingress.full", &node, &limit.problem(node.clone()).to_string()),
-            VisitorTrouble::Restart => {
+            VisitorProblem::Limit(limit) => self.event("ingress.full", &node, &limit.problem(node.clone()).to_string()),
+            VisitorProblem::Restart => {
                 self.event("ingress.restarted", &node, "`discod ingress` has died and lost its connections: see the node's log")
             }
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Whether the cluster sets the DNS records of public names itself.
@@ -136,24 +137,24 @@ impl State {
         self.settings.seeds.as_ref().is_some_and(|seeds| seeds.has_function && seeds.at == name)
     }
 
-    pub(in crate::logic::state) fn dns_names_change(&mut self, name: String, is_set: bool) -> Outcome {
+    pub(in crate::logic::state) fn dns_names_change(&mut self, name: String, is_set: bool) -> CommandOutcome {
         let dns_names_max = self.capacity().dns_names;
         let names = self.dns_names.get_or_insert_default();
         if !is_set {
-            return Outcome::Existed(names.remove(&name));
+            return CommandOutcome::Existed(names.remove(&name));
         }
         if names.len() >= dns_names_max && !names.contains(&name) {
-            return Outcome::refused("limit", format!("the cluster sets the DNS records of at most {dns_names_max} names"));
+            return CommandOutcome::refused("limit", format!("the cluster sets the DNS records of at most {dns_names_max} names"));
         }
         names.insert(name);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Checks the public names of a declaration. `services` are all services that the project will have, with full names.
     ///
     /// # Errors
     /// Two services have conflicting public names or certificates, or there are too many public names.
-    pub fn check_public(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+    pub fn check_public(&self, project: &ProjectName, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
         let public_names_max = self.capacity().public_names;
         let public_hosts_max = self.capacity().public_hosts;
         let others = self.services.values().filter(|service| !project.owns(&service.name));
@@ -169,7 +170,7 @@ impl State {
                 }
             }
             let certificate = spec.public.as_ref().and_then(|public| public.certificate.as_ref());
-            let secret = certificate.map(|name| SecretName::new(Project::of(service), name));
+            let secret = certificate.map(|name| SecretName::new(ProjectName::of(service), name));
             for (host, secret) in spec.public_hosts().filter_map(|host| Some((host, secret.clone()?))) {
                 if let Some((other, known)) = own.insert(host, (service, secret.clone()))
                     && known != secret
@@ -182,7 +183,8 @@ impl State {
         // If a service supplies its own certificate for a host, no other project may use that host. Otherwise one project could replace the
         // certificate of another project, or stop its renewal.
         for (name, service) in &known {
-            let Some((other, _)) = own.get(name.host.as_str()).filter(|(other, _)| Project::of(other) != Project::of(service)) else {
+            let Some((other, _)) = own.get(name.host.as_str()).filter(|(other, _)| ProjectName::of(other) != ProjectName::of(service))
+            else {
                 continue;
             };
             let (other, service, host) = (project.short_name(other), project.short_name(service), &name.host);
@@ -193,7 +195,7 @@ impl State {
         for (wide, owner) in known.iter().filter(|(name, _)| name.host.starts_with("*.")) {
             let is_covered = |name: &PublicName| name.host.split_once('.').is_some_and(|(_, rest)| rest == &wide.host[2..]);
             if let Some((name, service)) =
-                known.iter().find(|(name, service)| is_covered(name) && Project::of(service) != Project::of(owner))
+                known.iter().find(|(name, service)| is_covered(name) && ProjectName::of(service) != ProjectName::of(owner))
             {
                 let (owner, service) = (project.short_name(owner), project.short_name(service));
                 return Err(format!("the service `{owner}` has {wide}, which includes {name} of `{service}` in another project"));

@@ -5,8 +5,8 @@ use crate::logic::{kinds, state::State};
 use disco_model::{
     base::ids::NodeId,
     network::{
-        link::{Caller, Endpoint, Link, LinkTable, PublishedPort, Target},
-        table::Port,
+        link::{AllowedCaller, Link, LinkDestination, LinkTable, PublishedPort, TaskEndpoint},
+        table::ServicePort,
     },
     services::{
         service::{PortSpec, ServiceSpec},
@@ -88,7 +88,7 @@ impl State {
         self.add_ports(node, &mut table);
         let addresses = self.services.values().flat_map(|service| &service.spec().ports).filter_map(|port| port.at.as_ref());
         table.port_addresses = BTreeSet::from_iter(addresses).into_iter().cloned().collect();
-        let to_caller = |((service, target), nodes): ((&str, &str), BTreeSet<NodeId>)| Caller {
+        let to_caller = |((service, target), nodes): ((&str, &str), BTreeSet<NodeId>)| AllowedCaller {
             service: service.to_owned(),
             target: target.to_owned(),
             nodes: nodes.into_iter().collect(),
@@ -100,7 +100,7 @@ impl State {
         names.extend(network.iter().flat_map(|network| network.members.keys()));
         let sleepers = self.sleepers_of(node);
         names.extend(sleepers.values().map(|sleeper| &sleeper.service));
-        let mut targets: BTreeMap<String, Target> = names.into_iter().map(|name| (name.clone(), self.target(name))).collect();
+        let mut targets: BTreeMap<String, LinkDestination> = names.into_iter().map(|name| (name.clone(), self.target(name))).collect();
         targets.iter_mut().for_each(|(name, target)| target.public_ports.extend(auth_ports.get(name.as_str()).into_iter().flatten()));
         LinkTable { targets, network, sleepers, ..table }
     }
@@ -122,12 +122,12 @@ impl State {
     }
 
     /// Returns the current destinations for connections to the service.
-    pub fn target(&self, service: &str) -> Target {
+    pub fn target(&self, service: &str) -> LinkDestination {
         let spec = self.services.get(service).map(ServiceRecord::spec);
         let public = spec.into_iter().flat_map(|spec| self.public_ports(spec));
         let answering = self.answering(service);
         let in_docker = spec.and_then(|spec| self.docker_endpoint(spec));
-        Target {
+        LinkDestination {
             is_starting: answering.iter().any(|task| task.seen.state == TaskState::Starting),
             endpoints: answering.into_iter().filter_map(|task| self.endpoint(task)).chain(in_docker).collect(),
             container: spec.and_then(|spec| Some(spec.docker.as_ref()?.container.clone())),
@@ -137,9 +137,9 @@ impl State {
     }
 
     /// The declared ports that visitors may reach.
-    pub(super) fn public_ports(&self, spec: &ServiceSpec) -> impl Iterator<Item = Port> {
-        let published = spec.ports.iter().filter(|port| port.public.is_some()).map(|port| Port { number: port.port, udp: port.udp });
-        published.chain(self.visited_ports(spec).into_iter().map(|number| Port { number, udp: false }))
+    pub(super) fn public_ports(&self, spec: &ServiceSpec) -> impl Iterator<Item = ServicePort> {
+        let published = spec.ports.iter().filter(|port| port.public.is_some()).map(|port| ServicePort { number: port.port, udp: port.udp });
+        published.chain(self.visited_ports(spec).into_iter().map(|number| ServicePort { number, udp: false }))
     }
 
     pub(in crate::logic::state) fn visited_ports(&self, spec: &ServiceSpec) -> BTreeSet<u16> {
@@ -173,7 +173,7 @@ impl State {
         tasks
     }
 
-    /// See `Endpoint::ports`.
+    /// See `TaskEndpoint::ports`.
     pub(in crate::logic::state) fn ports_of(&self, task: &TaskRecord) -> BTreeMap<u16, u16> {
         let declared = self.spec_of(task).into_iter().flat_map(|spec| &spec.ports).filter(|port| !port.udp);
         match &task.seen.listening {
@@ -182,13 +182,13 @@ impl State {
         }
     }
 
-    fn endpoint(&self, task: &TaskRecord) -> Option<Endpoint> {
+    fn endpoint(&self, task: &TaskRecord) -> Option<TaskEndpoint> {
         let address = self.spec_of(task).and(self.nodes.get(&task.node))?.address.clone();
         let (own_network, routed) = (task.seen.listening.is_some(), self.seat_address(task).filter(|_| task.is_routed()));
         // Before the first scan, `ports_of` has the ports on the node, which are not those at the task's address.
         let ports = if routed.is_some() && !own_network { BTreeMap::new() } else { self.ports_of(task) };
         let routed = routed.filter(|_| !self.may_sleep(task));
-        Some(Endpoint { task: task.number, node: task.node, address, ports, own_network, routed })
+        Some(TaskEndpoint { task: task.number, node: task.node, address, ports, own_network, routed })
     }
 
     /// Computes `TaskOrder::link_ports`: for each link, the first port of its target.

@@ -2,7 +2,7 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, bounded, services::declarations::Cause},
+    state::{State, apply::CommandOutcome, bounded, services::declarations::VersionCause},
 };
 use disco_model::{
     base::{address_range::is_private_caller, ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
@@ -13,7 +13,7 @@ use disco_model::{
         open_port::OpenPort,
     },
     problem::Problem,
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
         service::{PortSpec, ServiceSpec},
         service_record::{Rollout, ServiceRecord},
@@ -31,7 +31,7 @@ const OF_INGRESS: [u16; 2] = [80, 443];
 impl State {
     /// Checks the public ports of a declaration. `services` are all services that the project will have. A conflict that the cluster has
     /// already is no reason to refuse: earlier releases accepted it.
-    pub fn check_ports(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+    pub fn check_ports(&self, project: &ProjectName, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
         if !self.allows(kinds::PORTS) {
             return Ok(());
         }
@@ -54,7 +54,7 @@ impl State {
                 ));
             }
             let is_rival = |(other, own): &&(&str, &PortSpec)| {
-                let are_apart = own.is_host_mode() && port.is_host_mode() && Project::of(other) == Project::of(name);
+                let are_apart = own.is_host_mode() && port.is_host_mode() && ProjectName::of(other) == ProjectName::of(name);
                 *other != name && own.collides_with(port) && !are_apart && !(is_old(other, own) && is_old(name, port))
             };
             if let Some((other, _)) = rivals.iter().find(is_rival) {
@@ -86,26 +86,26 @@ impl State {
         self.allows(kinds::PORTS) && self.nodes.contains_key(&node) && is_declared && !is_known
     }
 
-    pub(in crate::logic::state) fn node_port_in_use(&mut self, node: NodeId, found: PortInUse) -> Outcome {
+    pub(in crate::logic::state) fn node_port_in_use(&mut self, node: NodeId, found: PortInUse) -> CommandOutcome {
         let is_new = self.is_new_port_in_use(node, &found);
         if let Some(service) = self.services.get_mut(&found.port.target).filter(|_| is_new) {
             let list = service.ports_in_use.get_or_insert_default();
             list.retain(|(at, _)| self.nodes.contains_key(at));
             list.push((node, PortInUse { holder: bounded(&found.holder, EVENT_TEXT_BYTES_MAX), ..found }));
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// A task that has failed for a port is replaced, so that it need not wait for its next attempt.
-    pub(in crate::logic::state) fn ports_retry(&mut self, project: &Project) -> Outcome {
+    pub(in crate::logic::state) fn ports_retry(&mut self, project: &ProjectName) -> CommandOutcome {
         let own = self.tasks.values().filter(|task| project.owns(&task.service) && fails_to_start(task));
         let mut failed: BTreeSet<String> = own.filter(|task| self.port_in_use(task).is_some()).map(|task| task.service.clone()).collect();
         let lacks_port = |service: &&ServiceRecord| service.ports_in_use.iter().flatten().any(|(_, found)| !found.only_ipv6);
         let stopped = self.services_of(project).filter(lacks_port).filter(|service| matches!(service.roll, Rollout::Stopped(_)));
         failed.extend(stopped.map(|service| service.name.clone()));
         self.services.values_mut().filter(|service| project.owns(&service.name)).for_each(|service| service.ports_in_use = None);
-        failed.iter().for_each(|name| self.replace_tasks(name, "another attempt to open its ports", Cause::Restart));
-        Outcome::Done
+        failed.iter().for_each(|name| self.replace_tasks(name, "another attempt to open its ports", VersionCause::Restart));
+        CommandOutcome::Done
     }
 
     pub(crate) fn ports_in_use(&self, service: &str, node: NodeId) -> impl Iterator<Item = &PortInUse> {

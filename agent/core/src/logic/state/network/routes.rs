@@ -3,8 +3,8 @@
 use crate::logic::state::State;
 use disco_model::{
     base::{codec, limits::ROUTE_OPTIONS_BYTES_MAX},
-    network::public::{Public, PublicName},
-    projects::project::Project,
+    network::public::{PublicName, PublicSpec},
+    projects::project::ProjectName,
     services::service::ServiceSpec,
 };
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ type Hosts = BTreeMap<String, Vec<(PublicName, Option<PublicName>)>>;
 
 impl State {
     /// `services` are all services that the project will have.
-    pub(super) fn check_routes(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+    pub(super) fn check_routes(&self, project: &ProjectName, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
         let others = self.services.iter().filter(|(name, _)| !project.owns(name)).map(|(name, service)| (name, service.spec()));
         let all: BTreeMap<&String, &ServiceSpec> = others.chain(services).collect();
         let (mut hosts, mut bytes) = (Hosts::new(), 0);
@@ -46,9 +46,9 @@ impl State {
 
     fn check_targets(
         &self,
-        project: &Project,
+        project: &ProjectName,
         spec: &ServiceSpec,
-        public: &Public,
+        public: &PublicSpec,
         all: &BTreeMap<&String, &ServiceSpec>,
     ) -> Result<(), String> {
         if let Some(port) = public.ports().flatten().find(|port| !self.may_listen(spec, *port)) {
@@ -75,7 +75,7 @@ impl State {
     }
 }
 
-fn check_names(public: &Public, hosts: &Hosts) -> Result<(), String> {
+fn check_names(public: &PublicSpec, hosts: &Hosts) -> Result<(), String> {
     // Rights and conflicts are judged by `names`.
     if !public.routes.iter().flatten().flat_map(|route| &route.names).eq(&public.names) {
         return Err("its routes must have exactly its public names".into());

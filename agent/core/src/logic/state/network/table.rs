@@ -8,9 +8,9 @@ use disco_model::{
     cluster::node::NodeState,
     network::{
         service_network::host_name,
-        table::{Address, Member, NetworkTable, Peer, Port, Seat},
+        table::{Ipv4Address, NetworkPeer, NetworkService, NetworkTable, ServicePort, TaskAddress},
     },
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
         service::{ServiceSpec, single_of},
         service_record::ServiceRecord,
@@ -43,7 +43,7 @@ impl State {
         let (mut members, auth_ports) = (BTreeMap::new(), self.auth_ports());
         for name in names {
             let Some(mut member) = self.member(name, book) else { continue };
-            for port in auth_ports.get(name).into_iter().flatten().map(|number| Port { number: *number, udp: false }) {
+            for port in auth_ports.get(name).into_iter().flatten().map(|number| ServicePort { number: *number, udp: false }) {
                 if let Err(at) = member.public_ports.binary_search(&port) {
                     member.public_ports.insert(at, port);
                 }
@@ -59,13 +59,16 @@ impl State {
         let seated: BTreeSet<NodeId> = members.values().flat_map(|member| &member.seats).map(|seat| seat.node).collect();
         let others = self.nodes.values().filter(|other| other.id != node && (is_visited || seated.contains(&other.id)));
         let peers = others.filter_map(|other| {
-            Some((other.id, Peer { address: book.of_node(other.id)?, at: other.address.clone(), is_lost: other.state == NodeState::Lost }))
+            Some((
+                other.id,
+                NetworkPeer { address: book.of_node(other.id)?, at: other.address.clone(), is_lost: other.state == NodeState::Lost },
+            ))
         });
         Some(NetworkTable { own: book.of_node(node)?, peers: peers.collect(), members })
     }
 
     /// The task's address, while it has a seat.
-    pub(in crate::logic::state) fn seat_address(&self, task: &TaskRecord) -> Option<Address> {
+    pub(in crate::logic::state) fn seat_address(&self, task: &TaskRecord) -> Option<Ipv4Address> {
         let range = self.addresses.as_ref()?.range;
         task.address.filter(|address| address.range() == range && !task.seen.state.ended() && self.nodes.contains_key(&task.node))
     }
@@ -82,19 +85,19 @@ impl State {
         specs.into_values().chain(declared).collect()
     }
 
-    fn member(&self, name: &str, book: &AddressBook) -> Option<Member> {
+    fn member(&self, name: &str, book: &AddressBook) -> Option<NetworkService> {
         let (specs, service) = (self.live_specs(name), self.services.get(name));
         let newest = *specs.last()?;
         let options = newest.network_options();
         let answering = self.answering(name);
-        let mut member = Member {
+        let mut member = NetworkService {
             blocks: book.blocks_of(name).collect(),
             takers: self.takers(name, &answering),
             is_proxied: !newest.has_address() || self.live_tasks(name).any(|task| !task.is_routed() || self.may_sleep(task)),
             name_servers: options.map(|options| options.dns.clone()).unwrap_or_default(),
             is_internal: options.is_some_and(|options| options.internal),
             has_one_task: newest.has_one_task() && service.is_none_or(|service| self.desired(service) <= 1),
-            ..Member::default()
+            ..NetworkService::default()
         };
         for spec in &specs {
             member.links.extend(spec.links.iter().flatten().map(|(name, target)| (name.clone(), self.reached_as(target).to_owned())));
@@ -105,14 +108,14 @@ impl State {
             known.extend(further);
         }
         let public = specs.iter().copied().chain(service.map(ServiceRecord::spec)).flat_map(|spec| self.public_ports(spec));
-        member.public_ports = public.collect::<BTreeSet<Port>>().into_iter().collect();
-        let takers: BTreeSet<Address> = member.takers.iter().copied().collect();
+        member.public_ports = public.collect::<BTreeSet<ServicePort>>().into_iter().collect();
+        let takers: BTreeSet<Ipv4Address> = member.takers.iter().copied().collect();
         let is_taken_over = |address| !answering.is_empty() && !takers.contains(&address);
         for (task, address) in self.tasks_of(name).filter_map(|task| Some((task, self.seat_address(task)?))) {
             let stays = self.serves(task) && self.is_alive(task);
             let is_direct = task.is_routed() && !self.may_sleep(task) && (stays || !is_taken_over(address));
             let runs = stays && self.runs_or_sleeps(task);
-            member.seats.push(Seat { task: task.number, node: task.node, address, is_direct, runs, names: self.names_of(task) });
+            member.seats.push(TaskAddress { task: task.number, node: task.node, address, is_direct, runs, names: self.names_of(task) });
         }
         // A host name wins over the name that Compose would give to a task.
         let hosts: BTreeSet<String> = member.seats.iter().filter_map(|seat| seat.names.first().cloned()).collect();
@@ -127,7 +130,7 @@ impl State {
     }
 
     /// The kernel tries no second task after a refusal, so tasks that do not listen yet come last.
-    fn takers(&self, service: &str, answering: &[&TaskRecord]) -> Vec<Address> {
+    fn takers(&self, service: &str, answering: &[&TaskRecord]) -> Vec<Ipv4Address> {
         // Perhaps only the daemon of a lost node is down.
         let unheard =
             self.tasks_of(service).filter(|task| answering.is_empty() && task.wanted && !self.is_alive(task) && task.seen.pid != 0);
@@ -147,7 +150,7 @@ impl State {
         let declared = spec.container.as_ref().and_then(|container| container.hostname.clone()).filter(|_| is_declared);
         let host = declared.unwrap_or_else(|| host_name(&task.service, task.host.unwrap_or(task.number.0), spec));
         let of_compose = (is_declared && self.serves(task) && spec.is_of_compose())
-            .then(|| format!("{}-{}", Project::of(&task.service).short_name(&task.service), self.ordinal_of(task.number)));
+            .then(|| format!("{}-{}", ProjectName::of(&task.service).short_name(&task.service), self.ordinal_of(task.number)));
         [host].into_iter().chain(of_compose).collect()
     }
 }

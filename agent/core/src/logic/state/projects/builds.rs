@@ -1,20 +1,20 @@
 //! Builds on nodes (`disco_model::projects::builds`): which node builds, what its task gets, and whose turn it is.
 
-use crate::logic::state::{State, apply::Outcome, events::bounded, services::declarations::has_labels};
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded, services::declarations::has_labels};
 use disco_model::{
     base::{codec, limits::NAME_BYTES_MAX, units::size},
     cluster::node::NodeRecord,
     machines::node_image::is_volunteer,
     projects::{
         builds::{Architectures, BUILDER, BuildOptions, BuildOrder, PlannedBuilds, secret_path, service_name},
-        project::Project,
+        project::ProjectName,
         script::Declaration,
         secret::is_secret_name,
     },
-    refusal::Reason,
+    refusal::RefusalReason,
     services::{
-        container::{ContainerSpec, Content, Image},
-        service::{Reserve, ServiceSpec},
+        container::{ContainerSpec, Image, TextOrSecret},
+        service::{Reservation, ServiceSpec},
         service_record::ServiceRecord,
         task::TaskRecord,
     },
@@ -29,7 +29,7 @@ impl State {
     }
 
     /// `declared` has full names. The caller adds the client's rights.
-    pub(crate) fn planned_builds(&self, project: &Project, declared: &Declaration, local_images: &[String]) -> PlannedBuilds {
+    pub(crate) fn planned_builds(&self, project: &ProjectName, declared: &Declaration, local_images: &[String]) -> PlannedBuilds {
         let of_nodes = |fits: &dyn Fn(&NodeRecord) -> bool| -> Architectures {
             self.nodes.values().filter(|node| !self.is_leaving(node) && fits(node)).filter_map(|node| node.architecture.clone()).collect()
         };
@@ -58,20 +58,20 @@ impl State {
         }
     }
 
-    pub(in crate::logic::state) fn build_start(&mut self, index: u64, order: &BuildOrder) -> Outcome {
+    pub(in crate::logic::state) fn build_start(&mut self, index: u64, order: &BuildOrder) -> CommandOutcome {
         let max = self.capacity().services;
         if self.services.len() >= max {
-            return Outcome::because(Reason::TooManyServices { max });
+            return CommandOutcome::because(RefusalReason::TooManyServices { max });
         }
         let spec = match self.build_spec(order) {
             Ok(spec) => spec,
-            Err(why) => return Outcome::refused("invalid", why),
+            Err(why) => return CommandOutcome::refused("invalid", why),
         };
         if let Err(refused) = self.open_project(&order.project) {
             return refused;
         }
         self.set_spec(service_name(&order.project, index), spec);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     fn build_spec(&self, order: &BuildOrder) -> Result<ServiceSpec, String> {
@@ -90,7 +90,12 @@ impl State {
             // The second lets `disco-build` see the memory of steps that run as other users.
             capabilities_added: vec!["SYS_ADMIN".into(), "SYS_PTRACE".into()],
             tmpfs: vec!["/run".into()],
-            files: order.secrets.iter().enumerate().map(|(number, name)| (secret_path(number), Content::Secret(name.clone()))).collect(),
+            files: order
+                .secrets
+                .iter()
+                .enumerate()
+                .map(|(number, name)| (secret_path(number), TextOrSecret::Secret(name.clone())))
+                .collect(),
             ..ContainerSpec::new(image)
         };
         let spec = ServiceSpec {
@@ -98,7 +103,7 @@ impl State {
             env: limits.into_iter().map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string())).collect(),
             memory: Some(memory),
             // A node whose memory is all reserved can still build. If memory does run out, the build is what ends.
-            reserve: Some(Reserve::default()),
+            reserve: Some(Reservation::default()),
             container: Some(container.into()),
             builds_on: Some(node.id),
             ..ServiceSpec::default()

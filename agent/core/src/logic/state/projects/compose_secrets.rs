@@ -2,10 +2,10 @@
 //!
 //! A stack that is gone keeps its secrets as long as one of its volumes has data: a database opens only with the password that made it.
 
-use super::secrets::{SecretRecord, SetBy};
+use super::secrets::{SecretOrigin, SecretRecord};
 use crate::logic::state::State;
 use disco_model::projects::{
-    project::Project,
+    project::ProjectName,
     script::ModuleSet,
     secret::SecretName,
     version::{SealedSecrets, StackSecret},
@@ -25,7 +25,7 @@ pub(crate) struct SecretChanges {
 
 impl State {
     /// `is_return`: a rollback has chosen the version.
-    pub(crate) fn secret_changes(&self, project: &Project, set: &ModuleSet, is_return: bool) -> SecretChanges {
+    pub(crate) fn secret_changes(&self, project: &ProjectName, set: &ModuleSet, is_return: bool) -> SecretChanges {
         let mut changes = SecretChanges::default();
         let of_untouched = set.untouched.iter().flat_map(|untouched| &untouched.secrets);
         let of_untouched = of_untouched.filter(|(name, _)| set.secrets.as_ref().is_none_or(|own| !own.contains_key(*name)));
@@ -42,7 +42,7 @@ impl State {
         changes
     }
 
-    pub(super) fn check_secrets_fit(&self, project: &Project, changes: &SecretChanges) -> Result<(), String> {
+    pub(super) fn check_secrets_fit(&self, project: &ProjectName, changes: &SecretChanges) -> Result<(), String> {
         if changes.set.is_empty() {
             return Ok(());
         }
@@ -52,11 +52,11 @@ impl State {
     }
 
     /// Call it after the declaration's services are set, so that a service which changes anyway is not replaced twice.
-    pub(super) fn set_stack_secrets(&mut self, project: &Project, changes: SecretChanges) {
+    pub(super) fn set_stack_secrets(&mut self, project: &ProjectName, changes: SecretChanges) {
         let mut changed = BTreeSet::new();
         for (name, StackSecret { stack, value }) in changes.set {
             let record =
-                SecretRecord { sealed: value.into(), changed_ms: self.stamp_ms, set_by: Some(SetBy::Stack(stack)), previous: None };
+                SecretRecord { sealed: value.into(), changed_ms: self.stamp_ms, set_by: Some(SecretOrigin::Stack(stack)), previous: None };
             if self.store_secret(SecretName::new(project.clone(), &name), record) {
                 changed.insert(name);
             }
@@ -78,7 +78,7 @@ impl State {
 
     /// Removes the secrets that their stack no longer sets, once no service can start with them.
     pub(in crate::logic::state) fn drop_left_secrets(&mut self) {
-        let has_stacks = |project: &&Project| self.script_of(project).is_some_and(|script| script.stack_volumes.is_some());
+        let has_stacks = |project: &&ProjectName| self.script_of(project).is_some_and(|script| script.stack_volumes.is_some());
         for project in self.projects().filter(has_stacks).cloned().collect::<Vec<_>>() {
             let left = self.left_secrets(&project);
             if left.is_empty() {
@@ -94,7 +94,7 @@ impl State {
         }
     }
 
-    fn left_secrets(&self, project: &Project) -> BTreeSet<String> {
+    fn left_secrets(&self, project: &ProjectName) -> BTreeSet<String> {
         let Some(script) = self.script_of(project) else { return BTreeSet::new() };
         let Some(wanted) = script.in_force().and_then(|set| set.secrets.as_ref()) else { return BTreeSet::new() };
         let own = self.secrets_of(project).filter(|(name, _)| !wanted.contains_key(*name));
@@ -116,7 +116,7 @@ impl State {
     }
 
     /// The volumes for which a secret stays that no version in force sets.
-    pub(crate) fn volumes_keeping<'a>(&'a self, project: &Project, secret: &SecretRecord) -> impl Iterator<Item = &'a String> {
+    pub(crate) fn volumes_keeping<'a>(&'a self, project: &ProjectName, secret: &SecretRecord) -> impl Iterator<Item = &'a String> {
         let volumes = secret.stack().and_then(|stack| self.script_of(project)?.stack_volumes.as_ref()?.get(stack));
         volumes.into_iter().flatten().filter(|volume| self.has_data(volume))
     }

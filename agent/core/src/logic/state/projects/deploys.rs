@@ -2,18 +2,18 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded},
+    state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
     cluster::admin::PublicKey,
     problem::Problem,
     projects::{
         deploy::{
-            Attempt, DeployRecord, DeployReport, DeployView, DeployWish, Fault, LOG_BYTES_KEPT, Pass, Pin, SERVICE_PREFIX, Source,
-            is_commit, service_of,
+            DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeployReport, DeployRequest, DeploySource, DeployView,
+            LOG_BYTES_KEPT, PinnedCommit, SERVICE_PREFIX, is_commit, service_of,
         },
-        permissions::Rights,
-        project::Project,
+        permissions::Permissions,
+        project::ProjectName,
         script::Declaration,
     },
     services::{
@@ -30,24 +30,24 @@ const WHY_BYTES_MAX: usize = 1024;
 
 impl State {
     /// The services that `cluster.deploy` has declared.
-    pub(crate) fn deploys(&self) -> impl Iterator<Item = (&ServiceRecord, &Source)> {
+    pub(crate) fn deploys(&self) -> impl Iterator<Item = (&ServiceRecord, &DeploySource)> {
         let from = self.services.range::<str, _>((Bound::Included(SERVICE_PREFIX), Bound::Unbounded)).map(|(_, service)| service);
         let named = from.take_while(|service| service.name.starts_with(SERVICE_PREFIX));
         named.filter_map(|service| Some((service, service.spec().deploy.as_deref()?)))
     }
 
-    pub(super) fn deploy_of(&self, project: &Project) -> Option<(&ServiceRecord, &Source)> {
+    pub(super) fn deploy_of(&self, project: &ProjectName) -> Option<(&ServiceRecord, &DeploySource)> {
         let service = self.services.get(&service_of(project))?;
         Some((service, service.spec().deploy.as_deref()?))
     }
 
-    fn deploy_mut(&mut self, project: &Project) -> Option<&mut DeployRecord> {
+    fn deploy_mut(&mut self, project: &ProjectName) -> Option<&mut DeployRecord> {
         let service = self.services.get_mut(&service_of(project)).filter(|service| service.spec().deploy.is_some())?;
         Some(service.deploy.get_or_insert_default())
     }
 
     /// The pass that is valid, with its task. A task with earlier options may have rights that were taken back.
-    pub(crate) fn pass_of<'a>(&'a self, service: &'a ServiceRecord) -> Option<(&'a Pass, &'a TaskRecord)> {
+    pub(crate) fn pass_of<'a>(&'a self, service: &'a ServiceRecord) -> Option<(&'a DeployCertificate, &'a TaskRecord)> {
         let pass = service.deploy.as_ref()?.pass.as_ref()?;
         Some((pass, self.tasks.get(&pass.task).filter(|task| task.wanted && task.version == service.version)?))
     }
@@ -57,29 +57,29 @@ impl State {
     }
 
     /// Whoever reports chooses what is applied, and so must have all the rights with which that is done.
-    pub(crate) fn may_report_deploy(&self, project: &Project, rights: Option<Rights>) -> bool {
-        self.deploy_of(project).is_none_or(|(_, source)| Rights::common(rights, Some(source.rights())) == Some(source.rights()))
+    pub(crate) fn may_report_deploy(&self, project: &ProjectName, rights: Option<Permissions>) -> bool {
+        self.deploy_of(project).is_none_or(|(_, source)| Permissions::common(rights, Some(source.rights())) == Some(source.rights()))
     }
 
-    pub(super) fn deploy_pass(&mut self, project: &Project, pass: Pass) -> Outcome {
+    pub(super) fn deploy_pass(&mut self, project: &ProjectName, pass: DeployCertificate) -> CommandOutcome {
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
         record.pass = Some(pass);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(super) fn deploy_wish(&mut self, project: &Project, wish: DeployWish) -> Outcome {
+    pub(super) fn deploy_wish(&mut self, project: &ProjectName, wish: DeployRequest) -> CommandOutcome {
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
-        let is_retry = wish == DeployWish::Retry;
+        let is_retry = wish == DeployRequest::Retry;
         match (wish, &record.pin) {
-            (DeployWish::Retry, Some(Pin::Version(number))) => {
+            (DeployRequest::Retry, Some(PinnedCommit::Version(number))) => {
                 let why = format!("a rollback has pinned version {number}; `disco deploy --unpin` follows the branch again");
-                return Outcome::refused("invalid", why);
+                return CommandOutcome::refused("invalid", why);
             }
-            (DeployWish::Retry, _) => {}
-            (DeployWish::Pin(commit), _) if !is_commit(&commit) => return no_commit(),
-            (DeployWish::Pin(commit), _) => record.pin = Some(Pin::Commit(commit)),
-            (DeployWish::Unpin, None) => return Outcome::Done,
-            (DeployWish::Unpin, _) => record.pin = None,
+            (DeployRequest::Retry, _) => {}
+            (DeployRequest::Pin(commit), _) if !is_commit(&commit) => return no_commit(),
+            (DeployRequest::Pin(commit), _) => record.pin = Some(PinnedCommit::Commit(commit)),
+            (DeployRequest::Unpin, None) => return CommandOutcome::Done,
+            (DeployRequest::Unpin, _) => record.pin = None,
         }
         record.start_over();
         // An apply that declares the same again would leave these as they are.
@@ -87,10 +87,10 @@ impl State {
         for name in stopped.map(|service| service.name.clone()).collect::<Vec<_>>() {
             self.service_restart(&name);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(super) fn deploy_report(&mut self, project: &Project, index: u64, report: DeployReport) -> Outcome {
+    pub(super) fn deploy_report(&mut self, project: &ProjectName, index: u64, report: DeployReport) -> CommandOutcome {
         let in_force = self.script_of(project).and_then(|script| script.in_force()).map(|set| (set.number, set.commit.is_some()));
         let first_event = self.next_event;
         let last_upset = self.events.iter().rfind(|event| matches!(event.name.as_str(), "leader" | "node.lost")).map(|event| event.id);
@@ -110,11 +110,11 @@ impl State {
                 // As long as no commit has succeeded, the version of one is nothing to return to.
                 let good = in_force.filter(|(_, is_of_commit)| !is_of_commit || record.deployed.is_some());
                 record.fallback = record.fallback.or(good.and_then(|(number, _)| number));
-                (record.building, record.settled) = (Some(Attempt { index, commit, tries, first_event }), None);
+                (record.building, record.settled) = (Some(DeployAttempt { index, commit, tries, first_event }), None);
                 record.is_by_hand = false;
                 if tries > TRIES_MAX {
                     let why = format!("{TRIES_MAX} attempts were cut short");
-                    self.end_attempt(project, Some(Fault { why, ..Fault::default() }));
+                    self.end_attempt(project, Some(DeployFailure { why, ..DeployFailure::default() }));
                 }
             }
             DeployReport::End { attempt, fault } => {
@@ -125,18 +125,18 @@ impl State {
                 }
             }
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn end_attempt(&mut self, project: &Project, fault: Option<Fault>) {
+    fn end_attempt(&mut self, project: &ProjectName, fault: Option<DeployFailure>) {
         let Some(record) = self.deploy_mut(project) else { return };
-        let (Some(Attempt { commit, .. }), fallback) = (record.building.take(), record.fallback.take()) else { return };
+        let (Some(DeployAttempt { commit, .. }), fallback) = (record.building.take(), record.fallback.take()) else { return };
         record.settled = Some(commit.clone());
         let Some(fault) = fault else {
             (record.deployed, record.failed) = (Some(commit.clone()), None);
             return self.event("deploy.done", project.name(), &commit);
         };
-        let fault = Fault { why: bounded(&fault.why, WHY_BYTES_MAX), log: bounded(&fault.log, LOG_BYTES_KEPT), ..fault };
+        let fault = DeployFailure { why: bounded(&fault.why, WHY_BYTES_MAX), log: bounded(&fault.log, LOG_BYTES_KEPT), ..fault };
         let why = fault.why.clone();
         record.failed = Some((commit.clone(), fault));
         self.event("deploy.failed", project.name(), &commit);
@@ -152,13 +152,13 @@ impl State {
     }
 
     /// Refuses the version of an attempt that was called off.
-    pub(super) fn check_commit(&self, project: &Project, commit: &str) -> Result<(), Outcome> {
+    pub(super) fn check_commit(&self, project: &ProjectName, commit: &str) -> Result<(), CommandOutcome> {
         let building = self.deploy_of(project).and_then(|(service, _)| service.deploy.as_ref()?.building.as_ref());
         if building.is_some_and(|attempt| attempt.commit == commit) { Ok(()) } else { Err(overtaken()) }
     }
 
     /// Nobody reads the plan of a commit, so a database would begin empty under its new name, and all would look well.
-    pub(super) fn check_keeps_volumes(&self, project: &Project, declaration: &Declaration) -> Result<(), String> {
+    pub(super) fn check_keeps_volumes(&self, project: &ProjectName, declaration: &Declaration) -> Result<(), String> {
         let merges = self.merges_for(project, declaration);
         let counts = |name: &&str| !name.starts_with('/') && merges.iter().all(|merge| merge.from != *name && merge.into != *name);
         let declared = || declaration.services.values().flat_map(ServiceSpec::data);
@@ -172,34 +172,34 @@ impl State {
     }
 
     /// Without the pin, the next commit would undo the rollback.
-    pub(super) fn pin_after_rollback(&mut self, project: &Project) {
+    pub(super) fn pin_after_rollback(&mut self, project: &ProjectName) {
         let current = self.script_of(project).and_then(|script| script.current()).and_then(|set| Some((set.number?, set.commit.clone())));
         if let Some(((number, commit), record)) = current.zip(self.deploy_mut(project)) {
-            (record.pin, record.deployed) = (Some(Pin::Version(number)), commit);
+            (record.pin, record.deployed) = (Some(PinnedCommit::Version(number)), commit);
             (record.building, record.fallback, record.failed) = (None, None, None);
         }
     }
 
     /// A version that somebody has applied by hand stays until the next commit.
-    pub(super) fn note_version_by_hand(&mut self, project: &Project) {
+    pub(super) fn note_version_by_hand(&mut self, project: &ProjectName) {
         let number = self.script_of(project).and_then(|script| script.current()?.number);
         if let Some(record) = self.deploy_mut(project) {
             (record.deployed, record.fallback) = (None, record.building.as_ref().and(number));
             record.is_by_hand = true;
-            if let Some(Pin::Version(_)) = record.pin {
-                record.pin = number.map(Pin::Version);
+            if let Some(PinnedCommit::Version(_)) = record.pin {
+                record.pin = number.map(PinnedCommit::Version);
             }
         }
     }
 
-    pub(crate) fn deploy_view(&self, project: &Project) -> Option<Box<DeployView>> {
+    pub(crate) fn deploy_view(&self, project: &ProjectName) -> Option<Box<DeployView>> {
         let (service, source) = self.deploy_of(project)?;
         let is_watched = self.pass_of(service).is_some_and(|(_, task)| task.seen.state == TaskState::Running);
         let record = service.deploy.as_deref().cloned().unwrap_or_default();
         Some(Box::new(DeployView { git: source.git.clone(), branch: source.branch.clone(), record, is_watched }))
     }
 
-    fn deploy_records(&self) -> impl Iterator<Item = (&Source, &DeployRecord)> {
+    fn deploy_records(&self) -> impl Iterator<Item = (&DeploySource, &DeployRecord)> {
         self.deploys().filter_map(|(service, source)| Some((source, service.deploy.as_deref()?)))
     }
 
@@ -215,7 +215,7 @@ impl State {
     }
 
     pub(crate) fn deploy_notes(&self) -> impl Iterator<Item = String> {
-        self.deploy_records().filter_map(|(Source { project, .. }, record)| match (&record.building, &record.pin) {
+        self.deploy_records().filter_map(|(DeploySource { project, .. }, record)| match (&record.building, &record.pin) {
             (Some(attempt), _) => Some(format!("commit {:.12} of project `{project}` is being deployed", attempt.commit)),
             (_, Some(_)) => Some(format!("project `{project}` is pinned, and takes no new commits until `disco deploy --unpin`")),
             _ => None,
@@ -223,14 +223,14 @@ impl State {
     }
 }
 
-fn not_deployed(project: &Project) -> Outcome {
-    Outcome::refused("not_found", format!("no cluster.deploy() names the project `{project}`"))
+fn not_deployed(project: &ProjectName) -> CommandOutcome {
+    CommandOutcome::refused("not_found", format!("no cluster.deploy() names the project `{project}`"))
 }
 
-fn no_commit() -> Outcome {
-    Outcome::refused("invalid", "the id of a commit has 40 or 64 hexadecimal digits".into())
+fn no_commit() -> CommandOutcome {
+    CommandOutcome::refused("invalid", "the id of a commit has 40 or 64 hexadecimal digits".into())
 }
 
-fn overtaken() -> Outcome {
-    Outcome::refused("stale", "this commit is no longer the one to deploy".into())
+fn overtaken() -> CommandOutcome {
+    CommandOutcome::refused("stale", "this commit is no longer the one to deploy".into())
 }

@@ -1,57 +1,57 @@
 //! Replicated keys and values.
 
-use crate::logic::state::{KvRecord, State, apply::Outcome};
+use crate::logic::state::{KvRecord, State, apply::CommandOutcome};
 use disco_model::{
     base::limits::{KEY_BYTES_MAX, KEYS_MAX, KV_BYTES_MAX, VALUE_BYTES_MAX},
-    projects::project::Project,
-    refusal::Reason,
+    projects::project::ProjectName,
+    refusal::RefusalReason,
 };
 
 /// A page of a listing ends once its keys and values exceed this many bytes.
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 impl State {
-    pub(in crate::logic::state) fn kv_set(&mut self, project: &Project, index: u64, key: String, value: Vec<u8>) -> Outcome {
+    pub(in crate::logic::state) fn kv_set(&mut self, project: &ProjectName, index: u64, key: String, value: Vec<u8>) -> CommandOutcome {
         if let Err(refused) = check(&key, &value) {
             return refused;
         }
         let before = self.kv_size(project, &key) as usize;
         if before == 0 && self.keys_count() >= KEYS_MAX {
-            return Outcome::because(Reason::TooManyKeys { max: KEYS_MAX });
+            return CommandOutcome::because(RefusalReason::TooManyKeys { max: KEYS_MAX });
         }
         let bytes = self.kv_bytes as usize - before + key.len() + value.len();
         if bytes > KV_BYTES_MAX {
-            return Outcome::because(Reason::KeysTooLarge { bytes, max: KV_BYTES_MAX });
+            return CommandOutcome::because(RefusalReason::KeysTooLarge { bytes, max: KV_BYTES_MAX });
         }
         if let Err(refused) = self.open_project(project) {
             return refused;
         }
         self.kv_put(project, index, key, value);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Writes a key. The caller must have checked that the project exists and that there is room for the value.
-    pub(super) fn kv_put(&mut self, project: &Project, index: u64, key: String, value: Vec<u8>) {
+    pub(super) fn kv_put(&mut self, project: &ProjectName, index: u64, key: String, value: Vec<u8>) {
         self.kv_bytes = self.kv_bytes - self.kv_size(project, &key) + (key.len() + value.len()) as u64;
         self.keys_mut(project).expect("the caller has opened the project").insert(key, KvRecord { value, version: index });
     }
 
     /// The size of a key and its value; 0 if the key does not exist.
-    pub(super) fn kv_size(&self, project: &Project, key: &str) -> u64 {
+    pub(super) fn kv_size(&self, project: &ProjectName, key: &str) -> u64 {
         self.key(project, key).map_or(0, |record| (key.len() + record.value.len()) as u64)
     }
 
-    pub(in crate::logic::state) fn kv_delete(&mut self, project: &Project, key: &str) -> Outcome {
+    pub(in crate::logic::state) fn kv_delete(&mut self, project: &ProjectName, key: &str) -> CommandOutcome {
         let removed = self.keys_mut(project).and_then(|keys| keys.remove(key));
         if let Some(record) = &removed {
             self.kv_bytes -= (key.len() + record.value.len()) as u64;
         }
-        Outcome::Existed(removed.is_some())
+        CommandOutcome::Existed(removed.is_some())
     }
 
     /// Returns up to `limit` of the project's entries whose keys start with `prefix` and sort after `after`. The flag says whether there
     /// are more.
-    pub(crate) fn kv_page(&self, project: &Project, prefix: &str, after: &str, limit: usize) -> (Vec<(String, Vec<u8>, u64)>, bool) {
+    pub(crate) fn kv_page(&self, project: &ProjectName, prefix: &str, after: &str, limit: usize) -> (Vec<(String, Vec<u8>, u64)>, bool) {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let keys = self.keys_of(project).into_iter();
@@ -72,15 +72,15 @@ impl State {
     }
 }
 
-fn check(key: &str, value: &[u8]) -> Result<(), Outcome> {
+fn check(key: &str, value: &[u8]) -> Result<(), CommandOutcome> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
-        return Err(Outcome::refused("invalid", format!("a key has 1 to {KEY_BYTES_MAX} bytes, this one {}", key.len())));
+        return Err(CommandOutcome::refused("invalid", format!("a key has 1 to {KEY_BYTES_MAX} bytes, this one {}", key.len())));
     }
     if key.chars().any(char::is_control) {
-        return Err(Outcome::refused("invalid", "a key has no control characters".into()));
+        return Err(CommandOutcome::refused("invalid", "a key has no control characters".into()));
     }
     if value.len() > VALUE_BYTES_MAX {
-        return Err(Outcome::because(Reason::ValueTooLarge { bytes: value.len(), max: VALUE_BYTES_MAX }));
+        return Err(CommandOutcome::because(RefusalReason::ValueTooLarge { bytes: value.len(), max: VALUE_BYTES_MAX }));
     }
     Ok(())
 }

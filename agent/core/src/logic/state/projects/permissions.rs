@@ -1,11 +1,11 @@
 //! Keeps the modules of a deploy certificate within its rights (`disco_model::projects::permissions`).
 
-use crate::logic::state::{State, apply::Outcome};
+use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     network::public::PublicName,
     projects::{
-        permissions::{Permission, Rights},
-        project::Project,
+        permissions::{Permission, Permissions},
+        project::ProjectName,
         script::Declaration,
     },
     services::service::ServiceSpec,
@@ -13,15 +13,15 @@ use disco_model::{
 
 impl State {
     /// The rights of the modules whose script the leader runs.
-    pub(crate) fn rights_of(&self, project: &Project) -> Option<Rights> {
+    pub(crate) fn rights_of(&self, project: &ProjectName) -> Option<Permissions> {
         self.script_of(project)?.rights()
     }
 
     pub(super) fn check_rights(
         &self,
-        project: &Project,
+        project: &ProjectName,
         declaration: &Declaration,
-        rights: Rights,
+        rights: Permissions,
         is_admins_return: bool,
     ) -> Result<(), String> {
         for (name, spec) in &declaration.services {
@@ -57,24 +57,29 @@ impl State {
     }
 
     /// A hook sets a service.
-    pub(in crate::logic::state) fn service_set_by_script(&mut self, project: &Project, name: String, spec: ServiceSpec) -> Outcome {
+    pub(in crate::logic::state) fn service_set_by_script(
+        &mut self,
+        project: &ProjectName,
+        name: String,
+        spec: ServiceSpec,
+    ) -> CommandOutcome {
         // The hooks of the version that the cluster has gone back to run again.
         let is_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
         if let Some(volume) = self.changed_volumes(&name, &spec).first().filter(|_| is_undone && self.has_run_before(&name, &spec)) {
-            return Outcome::refused("stale", format!("a newer image of service `{name}` has run on the volume {volume}"));
+            return CommandOutcome::refused("stale", format!("a newer image of service `{name}` has run on the volume {volume}"));
         }
         let Some(rights) = self.rights_of(project) else { return self.service_set(project, name, spec) };
         if let Err(why) =
             self.check_rights_of_service(project, &name, &spec, rights).and_then(|()| self.check_may_replace(project, &name, rights))
         {
-            return Outcome::refused("denied", why);
+            return CommandOutcome::refused("denied", why);
         }
         let outcome = self.service_set(project, name, spec);
         self.forget_versions_beyond(project, rights);
         outcome
     }
 
-    fn check_rights_of_service(&self, project: &Project, name: &str, spec: &ServiceSpec, rights: Rights) -> Result<(), String> {
+    fn check_rights_of_service(&self, project: &ProjectName, name: &str, spec: &ServiceSpec, rights: Permissions) -> Result<(), String> {
         let (known, short) = (self.services.get(name), project.short_name(name));
         rights.check_service(name, spec, known.and_then(|known| known.spec().external.as_deref()))?;
         // A guest gets all that the network of its owner reaches, and the owner's present tasks may be an administrator's.
@@ -94,7 +99,7 @@ impl State {
         Ok(())
     }
 
-    fn check_may_replace(&self, project: &Project, name: &str, rights: Rights) -> Result<(), String> {
+    fn check_may_replace(&self, project: &ProjectName, name: &str, rights: Permissions) -> Result<(), String> {
         let (known, short) = (self.services.get(name), project.short_name(name));
         // Old tasks stay if the update stops, and start again with the new secrets.
         let mut in_use =
@@ -106,7 +111,7 @@ impl State {
     }
 
     /// Otherwise a service could gain rights by going back to an earlier version, for example after an update that fails on purpose.
-    pub(super) fn forget_versions_beyond(&mut self, project: &Project, rights: Rights) {
+    pub(super) fn forget_versions_beyond(&mut self, project: &ProjectName, rights: Permissions) {
         let is_beyond = |name: &str, spec: &ServiceSpec| rights.check_service(name, spec, spec.external.as_deref()).is_err();
         let own = self.services.iter().filter(|(name, _)| project.owns(name));
         let names = own.filter(|(name, service)| service.specs.values().any(|spec| is_beyond(name, spec))).map(|(name, _)| name.clone());

@@ -3,11 +3,11 @@
 //! The script and the keys of the first project are fields of the state itself, because earlier releases had only one project and stored
 //! them there. As long as there is only one project, the state therefore has the same encoding as in those releases.
 
-use crate::logic::state::{KvRecord, State, apply::Outcome};
+use crate::logic::state::{KvRecord, State, apply::CommandOutcome};
 use disco_model::{
     command::ProjectChange,
-    projects::{project::Project, script::ScriptRecord},
-    refusal::Reason,
+    projects::{project::ProjectName, script::ScriptRecord},
+    refusal::RefusalReason,
     services::service_record::ServiceRecord,
 };
 use minicbor::{Decode, Encode};
@@ -24,24 +24,24 @@ pub struct ProjectRecord {
 
 impl State {
     /// Iterates over all projects: the first project, and then the others sorted by name.
-    pub fn projects(&self) -> impl Iterator<Item = &Project> {
-        static FIRST: Project = Project::FIRST;
+    pub fn projects(&self) -> impl Iterator<Item = &ProjectName> {
+        static FIRST: ProjectName = ProjectName::FIRST;
         std::iter::once(&FIRST).chain(self.projects.iter().flat_map(BTreeMap::keys))
     }
 
-    pub fn script_of(&self, project: &Project) -> Option<&ScriptRecord> {
+    pub fn script_of(&self, project: &ProjectName) -> Option<&ScriptRecord> {
         if project.is_first() { Some(&self.script) } else { self.record_of(project).map(|record| &record.script) }
     }
 
-    pub(in crate::logic::state) fn services_of<'a>(&'a self, project: &'a Project) -> impl Iterator<Item = &'a ServiceRecord> {
+    pub(in crate::logic::state) fn services_of<'a>(&'a self, project: &'a ProjectName) -> impl Iterator<Item = &'a ServiceRecord> {
         self.services.values().filter(|service| project.owns(&service.name))
     }
 
-    pub fn keys_of(&self, project: &Project) -> Option<&BTreeMap<String, KvRecord>> {
+    pub fn keys_of(&self, project: &ProjectName) -> Option<&BTreeMap<String, KvRecord>> {
         if project.is_first() { Some(&self.kv) } else { self.record_of(project).map(|record| &record.kv) }
     }
 
-    pub fn key(&self, project: &Project, key: &str) -> Option<&KvRecord> {
+    pub fn key(&self, project: &ProjectName, key: &str) -> Option<&KvRecord> {
         self.keys_of(project)?.get(key)
     }
 
@@ -50,12 +50,12 @@ impl State {
         self.kv.len() + self.projects.iter().flat_map(BTreeMap::values).map(|record| record.kv.len()).sum::<usize>()
     }
 
-    fn record_of(&self, project: &Project) -> Option<&ProjectRecord> {
+    fn record_of(&self, project: &ProjectName) -> Option<&ProjectRecord> {
         self.projects.as_ref()?.get(project)
     }
 
     /// `None` if the project does not exist.
-    pub(in crate::logic::state) fn script_mut(&mut self, project: &Project) -> Option<&mut ScriptRecord> {
+    pub(in crate::logic::state) fn script_mut(&mut self, project: &ProjectName) -> Option<&mut ScriptRecord> {
         match project.is_first() {
             true => Some(&mut self.script),
             false => self.projects.as_mut()?.get_mut(project).map(|record| &mut record.script),
@@ -68,7 +68,7 @@ impl State {
         others.chain([&mut self.script])
     }
 
-    pub(super) fn keys_mut(&mut self, project: &Project) -> Option<&mut BTreeMap<String, KvRecord>> {
+    pub(super) fn keys_mut(&mut self, project: &ProjectName) -> Option<&mut BTreeMap<String, KvRecord>> {
         match project.is_first() {
             true => Some(&mut self.kv),
             false => self.projects.as_mut()?.get_mut(project).map(|record| &mut record.kv),
@@ -76,7 +76,7 @@ impl State {
     }
 
     /// Creates the project if it does not exist yet. Called when modules or a key for the project arrive.
-    pub(in crate::logic::state) fn open_project(&mut self, project: &Project) -> Result<(), Outcome> {
+    pub(in crate::logic::state) fn open_project(&mut self, project: &ProjectName) -> Result<(), CommandOutcome> {
         self.check_room_for(project)?;
         if !project.is_first() {
             self.projects.get_or_insert_default().entry(project.clone()).or_default();
@@ -84,18 +84,18 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn check_room_for(&self, project: &Project) -> Result<(), Outcome> {
+    pub(super) fn check_room_for(&self, project: &ProjectName) -> Result<(), CommandOutcome> {
         let max = self.capacity().projects;
         if self.script_of(project).is_none() && self.projects().count() >= max {
-            return Err(Outcome::because(Reason::TooManyProjects { max }));
+            return Err(CommandOutcome::because(RefusalReason::TooManyProjects { max }));
         }
         Ok(())
     }
 
-    pub(in crate::logic::state) fn change_project(&mut self, index: u64, project: &Project, change: ProjectChange) -> Outcome {
+    pub(in crate::logic::state) fn change_project(&mut self, index: u64, project: &ProjectName, change: ProjectChange) -> CommandOutcome {
         // The name comes from the log and becomes a part of service names, so check it.
-        if Project::parse(project.name()).is_none() {
-            return Outcome::refused("invalid", "no project can have this name".into());
+        if ProjectName::parse(project.name()).is_none() {
+            return CommandOutcome::refused("invalid", "no project can have this name".into());
         }
         match change {
             ProjectChange::KvSet { key, value } => self.kv_set(project, index, key, value),
@@ -129,13 +129,13 @@ impl State {
         }
     }
 
-    fn project_remove(&mut self, project: &Project) -> Outcome {
+    fn project_remove(&mut self, project: &ProjectName) -> CommandOutcome {
         if project.is_first() {
-            return Outcome::refused("invalid", "the first project ends with the cluster; `disco destroy` ends both".into());
+            return CommandOutcome::refused("invalid", "the first project ends with the cluster; `disco destroy` ends both".into());
         }
         if self.deploy_of(project).is_some() {
             let why = format!("the next commit would bring it back: take cluster.deploy(\"{project}\") out of the first project");
-            return Outcome::refused("in_use", why);
+            return CommandOutcome::refused("in_use", why);
         }
         let Some(record) = self.projects.as_mut().and_then(|projects| projects.remove(project)) else { return no_project(project) };
         // A state whose other projects were all removed must have the same encoding as a state that never had any.
@@ -145,10 +145,10 @@ impl State {
         self.remove_services(&services);
         self.drop_secrets_of(project);
         self.event("script.reloaded", project.name(), "the project was removed, with its services and keys");
-        Outcome::Done
+        CommandOutcome::Done
     }
 }
 
-pub(in crate::logic::state) fn no_project(project: &Project) -> Outcome {
-    Outcome::because(Reason::NoProject { project: project.to_string() })
+pub(in crate::logic::state) fn no_project(project: &ProjectName) -> CommandOutcome {
+    CommandOutcome::because(RefusalReason::NoProject { project: project.to_string() })
 }

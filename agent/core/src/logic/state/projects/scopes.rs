@@ -1,11 +1,11 @@
-//! Applies a version's `Scope`: the services that it leaves as they are, and the networks and volumes that it shares with other projects.
+//! Applies a version's `VersionScope`: the services that it leaves as they are, and the networks and volumes that it shares with other projects.
 
 use crate::logic::state::State;
 use disco_model::{
     projects::{
-        permissions::{Permission, Rights},
-        project::Project,
-        scope::{Scope, Untouched},
+        permissions::{Permission, Permissions},
+        project::ProjectName,
+        scope::{UntouchedServices, VersionScope},
         script::{Declaration, ModuleSet},
         version::StackSecret,
     },
@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 impl State {
     /// Like [`State::complete`], for a version that may have a scope. `rights`: those with which its script has run.
-    pub fn complete_version(&self, project: &Project, set: &ModuleSet, rights: Option<Rights>, declaration: &mut Declaration) {
+    pub fn complete_version(&self, project: &ProjectName, set: &ModuleSet, rights: Option<Permissions>, declaration: &mut Declaration) {
         let scope = set.scope();
         self.share_with_projects(project, &scope, rights, declaration);
         let untouched = self.untouched(project, set, &scope, declaration);
@@ -32,7 +32,13 @@ impl State {
     }
 
     /// The services that the version leaves as they are, or has left so when it first took effect.
-    fn untouched(&self, project: &Project, set: &ModuleSet, scope: &Scope, declared: &Declaration) -> BTreeMap<String, ServiceSpec> {
+    fn untouched(
+        &self,
+        project: &ProjectName,
+        set: &ModuleSet,
+        scope: &VersionScope,
+        declared: &Declaration,
+    ) -> BTreeMap<String, ServiceSpec> {
         if let Some(untouched) = &set.untouched {
             return untouched.services.clone();
         }
@@ -43,7 +49,7 @@ impl State {
     }
 
     /// Call it when a new version takes effect, before its secrets are set.
-    pub(super) fn record_untouched(&mut self, project: &Project, declaration: &Declaration) {
+    pub(super) fn record_untouched(&mut self, project: &ProjectName, declaration: &Declaration) {
         let Some(names) = &declaration.untouched else { return };
         let services: BTreeMap<_, _> =
             names.iter().filter_map(|name| Some((name.clone(), declaration.services.get(name)?.clone()))).collect();
@@ -54,12 +60,12 @@ impl State {
         let secrets = services.values().flat_map(ServiceSpec::secrets).filter_map(of_stack).collect();
         let Some(script) = self.script_mut(project) else { return };
         if let Some(set) = script.sets.iter_mut().find(|set| set.version == script.version) {
-            set.untouched = Some(Box::new(Untouched { services, secrets }));
+            set.untouched = Some(Box::new(UntouchedServices { services, secrets }));
         }
     }
 
     /// Without the permission, networks and volumes stay within the project.
-    fn share_with_projects(&self, project: &Project, scope: &Scope, rights: Option<Rights>, declaration: &mut Declaration) {
+    fn share_with_projects(&self, project: &ProjectName, scope: &VersionScope, rights: Option<Permissions>, declaration: &mut Declaration) {
         if rights.is_some_and(|rights| !rights.has(Permission::Projects)) {
             return;
         }
@@ -92,9 +98,9 @@ impl State {
     /// The volumes of other projects with that name, unless the project has its own. Those of uploaded folders have no name in Docker.
     fn namesakes(&self, volume: &str) -> Vec<&str> {
         // Docker calls the volume `blog-data` `blog_data`.
-        let key = |name: &str| Project::of(name).short_name(name).replace('_', "-");
+        let key = |name: &str| ProjectName::of(name).short_name(name).replace('_', "-");
         let is_of_folder = |name: &str| {
-            let project = Project::of(name);
+            let project = ProjectName::of(name);
             self.local_volumes(&project).keys().any(|path| project.full_name(&volume_name(path)) == name)
         };
         let fits = |name: &&str| self.volume(volume).is_none() && !name.starts_with('/') && key(name) == key(volume) && !is_of_folder(name);
@@ -102,15 +108,15 @@ impl State {
     }
 
     /// Says where an external network or volume is not the one that its name suggests.
-    pub(crate) fn unshared(&self, project: &Project, set: &ModuleSet) -> Vec<String> {
+    pub(crate) fn unshared(&self, project: &ProjectName, set: &ModuleSet) -> Vec<String> {
         let scope = set.scope();
         if set.rights.is_some_and(|rights| !rights.has(Permission::Projects)) {
             let stays = |name| Permission::Projects.missing(&format!("the external `{name}` is not shared with other projects"));
             return scope.networks.iter().chain(&scope.volumes).map(stays).collect();
         }
         let apart = |network: &String| {
-            let mut others = self.services.values().map(|service| (Project::of(&service.name), service.spec()));
-            let has_own = |(other, spec): &(Project, &ServiceSpec)| {
+            let mut others = self.services.values().map(|service| (ProjectName::of(&service.name), service.spec()));
+            let has_own = |(other, spec): &(ProjectName, &ServiceSpec)| {
                 other != project && !other.is_first() && spec.network_names().any(|own| own == other.full_name(network))
             };
             let (other, _) = others.find(has_own)?;

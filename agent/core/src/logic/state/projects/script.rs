@@ -3,7 +3,7 @@
 use super::{compose_secrets::SecretChanges, records::no_project};
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, cluster::restore::UNKNOWN_DIGEST, events::bounded},
+    state::{State, apply::CommandOutcome, cluster::restore::UNKNOWN_DIGEST, events::bounded},
 };
 use disco_model::{
     base::{
@@ -13,7 +13,7 @@ use disco_model::{
     },
     cluster::settings::SettingsChange,
     projects::{
-        project::Project,
+        project::ProjectName,
         script::{Declaration, ModuleSet},
     },
     services::service::{ServiceSpec, single_of},
@@ -24,16 +24,16 @@ impl State {
     /// Applies what a project's script declares. Other projects do not change.
     pub(in crate::logic::state) fn declare(
         &mut self,
-        project: &Project,
+        project: &ProjectName,
         index: u64,
         version: u64,
         mut declaration: Declaration,
-    ) -> Outcome {
+    ) -> CommandOutcome {
         let Some(script) = self.script_of(project) else {
-            return Outcome::refused("stale", format!("project `{project}` was removed"));
+            return CommandOutcome::refused("stale", format!("project `{project}` was removed"));
         };
         if version != script.version {
-            return Outcome::refused("stale", format!("the modules in force are version {}", script.version));
+            return CommandOutcome::refused("stale", format!("the modules in force are version {}", script.version));
         }
         let digest = digest(&declaration);
         let (first, new_modules) = (script.applied == 0, script.applied != version);
@@ -45,7 +45,7 @@ impl State {
         let is_return = new_modules && script.is_return.is_some();
         let is_admins_return = script.is_return.is_some() && script.return_rights.is_none();
         if !repeated && let Err(why) = self.check_declaration(project, &declaration, &set, &secrets, is_admins_return) {
-            return Outcome::refused("invalid", why);
+            return CommandOutcome::refused("invalid", why);
         }
         if let Some(script) = self.script_mut(project) {
             script.error.clear();
@@ -54,10 +54,10 @@ impl State {
             }
         }
         if repeated {
-            return Outcome::Done;
+            return CommandOutcome::Done;
         }
         if let Err(why) = self.with_settings(&declaration.settings).map(|settings| self.set_settings(settings)) {
-            return Outcome::refused("invalid", why);
+            return CommandOutcome::refused("invalid", why);
         }
         let images: BTreeMap<String, Digest> = declaration.images().map(|(name, digest)| (name.clone(), digest)).collect();
         let images = (!images.is_empty()).then_some(images);
@@ -124,14 +124,14 @@ impl State {
             if first || new_modules { "new modules are in force" } else { "it declares something else now" },
         );
         self.update_service_health();
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Checks the whole declaration of the version `set` before any part of it changes the state. `disco plan` makes the same call.
     /// `is_admins_return`: an administrator rolls back to this version.
     pub(crate) fn check_declaration(
         &self,
-        project: &Project,
+        project: &ProjectName,
         declaration: &Declaration,
         set: &ModuleSet,
         secrets: &SecretChanges,
@@ -199,7 +199,7 @@ impl State {
     }
 
     /// Refuses more copies than the cluster can have tasks. A copy on every node is not counted: nodes come and go.
-    fn check_copies(&self, project: &Project, declaration: &Declaration) -> Result<(), String> {
+    fn check_copies(&self, project: &ProjectName, declaration: &Declaration) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name)).map(|service| service.spec());
         let count = |spec: &ServiceSpec| spec.replicas.most().unwrap_or(0) as usize;
         let (copies, max) = (declaration.services.values().chain(others).map(count).sum::<usize>(), self.capacity().tasks);
@@ -209,7 +209,7 @@ impl State {
         Ok(())
     }
 
-    pub(in crate::logic::state) fn script_error(&mut self, project: &Project, error: &str) -> Outcome {
+    pub(in crate::logic::state) fn script_error(&mut self, project: &ProjectName, error: &str) -> CommandOutcome {
         let error = bounded(error, SCRIPT_ERROR_BYTES_MAX);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         if error != script.error {
@@ -220,10 +220,10 @@ impl State {
                 self.event("script.failed", project.name(), &bounded(line, EVENT_TEXT_BYTES_MAX));
             }
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(in crate::logic::state) fn script_led(&mut self, project: &Project, term: u64) -> Outcome {
+    pub(in crate::logic::state) fn script_led(&mut self, project: &ProjectName, term: u64) -> CommandOutcome {
         let is_new = self.allows(kinds::LEADER_HOOK_PER_APPLY);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         // Ignore the command if new modules have arrived and their `configure` has not been applied yet. The command then comes from the
@@ -231,7 +231,7 @@ impl State {
         if !is_new || script.version == script.applied {
             script.led_term = script.led_term.max(term);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 }
 

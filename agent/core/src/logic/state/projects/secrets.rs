@@ -2,12 +2,12 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded, services::declarations::Cause},
+    state::{State, apply::CommandOutcome, events::bounded, services::declarations::VersionCause},
 };
 use disco_model::{
     base::limits::NAME_BYTES_MAX,
     projects::{
-        project::Project,
+        project::ProjectName,
         rollback::UpdateOrigin,
         secret,
         secret::{SecretName, is_secret_name},
@@ -29,14 +29,14 @@ pub struct SecretRecord {
     pub changed_ms: u64,
     /// `None`: it was set before kind 8.
     #[n(2)]
-    pub set_by: Option<SetBy>,
+    pub set_by: Option<SecretOrigin>,
     /// What a person has replaced with this value (kind 9). It has no `previous` itself.
     #[n(3)]
     pub previous: Option<Box<SecretRecord>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum SetBy {
+pub enum SecretOrigin {
     /// `disco secret set`.
     #[n(0)]
     Hand,
@@ -49,7 +49,7 @@ pub enum SetBy {
 
 impl SecretRecord {
     pub(crate) fn stack(&self) -> Option<&String> {
-        if let Some(SetBy::Stack(stack)) = &self.set_by { Some(stack) } else { None }
+        if let Some(SecretOrigin::Stack(stack)) = &self.set_by { Some(stack) } else { None }
     }
 }
 
@@ -61,11 +61,11 @@ const SECRETS_MAX_BEFORE: usize = 256;
 impl State {
     /// Sets secrets, and replaces the tasks of the services that use them. Setting the same value again changes nothing, because equal
     /// values encrypt to the same bytes.
-    pub(super) fn secrets_set(&mut self, project: &Project, values: BTreeMap<String, Vec<u8>>) -> Outcome {
+    pub(super) fn secrets_set(&mut self, project: &ProjectName, values: BTreeMap<String, Vec<u8>>) -> CommandOutcome {
         if let Err(refused) = self.check_secrets(project, &values).and_then(|()| self.open_project(project)) {
             return refused;
         }
-        let (mut changed, set_by) = (BTreeSet::new(), self.allows(kinds::VERSIONS).then_some(SetBy::Hand));
+        let (mut changed, set_by) = (BTreeSet::new(), self.allows(kinds::VERSIONS).then_some(SecretOrigin::Hand));
         for (name, sealed) in values {
             let key = SecretName::new(project.clone(), &name);
             let is_usual = is_secret_name(&name) && !key.is_reserved() && self.allows(kinds::FAILED_UPDATES);
@@ -79,15 +79,15 @@ impl State {
             }
         }
         self.replace_users_by_hand(project, &changed);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    fn check_secrets(&self, project: &Project, values: &BTreeMap<String, Vec<u8>>) -> Result<(), Outcome> {
+    fn check_secrets(&self, project: &ProjectName, values: &BTreeMap<String, Vec<u8>>) -> Result<(), CommandOutcome> {
         let is_reserved = |key: SecretName| key.is_backup_key() || key.is_reserved() && self.allows(kinds::SCRIPT_PROVIDER);
         if let Some(name) = values.keys().find(|name| !is_secret_name(name) && !is_reserved(SecretName::new(project.clone(), name))) {
             let name = bounded(name, NAME_BYTES_MAX);
             let why = format!("a secret's name has 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 - _ . : /, not `{name}`");
-            return Err(Outcome::refused("invalid", why));
+            return Err(CommandOutcome::refused("invalid", why));
         }
         let others = self.secrets.iter().flatten().filter(|(key, _)| key.project != *project || !values.contains_key(&key.name));
         let sizes = others.map(|(_, record)| record.sealed.len()).chain(values.values().map(Vec::len));
@@ -95,24 +95,24 @@ impl State {
         let (each, all, is_new) = (self.capacity().secret_bytes, self.capacity().secrets_bytes, self.allows(kinds::CAPACITY));
         if !is_new && (values.values().any(|sealed| sealed.len() > each + SEAL_BYTES) || bytes > all || count > SECRETS_MAX_BEFORE) {
             let most = format!("a cluster keeps at most {SECRETS_MAX_BEFORE} secrets of {all} bytes together");
-            return Err(Outcome::refused("limit", format!("{most}, and each has at most {each}")));
+            return Err(CommandOutcome::refused("limit", format!("{most}, and each has at most {each}")));
         }
-        self.check_secret_bytes(bytes).map_err(|why| Outcome::refused("limit", why))
+        self.check_secret_bytes(bytes).map_err(|why| CommandOutcome::refused("limit", why))
     }
 
     /// `disco secret rollback`.
-    pub(super) fn secrets_rollback(&mut self, project: &Project, names: &[String]) -> Outcome {
+    pub(super) fn secrets_rollback(&mut self, project: &ProjectName, names: &[String]) -> CommandOutcome {
         if let Some(name) = names.iter().find(|name| self.secret(project, name).is_none_or(|known| known.previous.is_none())) {
             let name = bounded(name, NAME_BYTES_MAX);
-            return Outcome::refused("not_found", format!("the secret `{name}` has no value that `disco secret set` has replaced"));
+            return CommandOutcome::refused("not_found", format!("the secret `{name}` has no value that `disco secret set` has replaced"));
         }
         let changed = self.swap_secrets(project, names);
         self.replace_users_by_hand(project, &changed);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Takes back values with which a service has failed. Returns false if none has a previous one.
-    pub(in crate::logic::state) fn undo_secrets(&mut self, project: &Project, names: &[String]) -> bool {
+    pub(in crate::logic::state) fn undo_secrets(&mut self, project: &ProjectName, names: &[String]) -> bool {
         let changed = self.swap_secrets(project, names);
         self.replace_users_of_secrets(project, &changed);
         // Another user that fails must not swap them again.
@@ -122,7 +122,7 @@ impl State {
     }
 
     /// Returns the names of those that had a previous value. The replaced value becomes the previous one.
-    fn swap_secrets(&mut self, project: &Project, names: &[String]) -> BTreeSet<String> {
+    fn swap_secrets(&mut self, project: &ProjectName, names: &[String]) -> BTreeSet<String> {
         let (now, mut changed) = (self.stamp_ms, BTreeSet::new());
         for name in BTreeSet::from_iter(names) {
             let Some(known) = self.secrets.as_mut().and_then(|secrets| secrets.get_mut(&SecretName::new(project.clone(), name))) else {
@@ -136,7 +136,7 @@ impl State {
     }
 
     /// Like `replace_users_of_secrets`, and notes what to take back if one of them fails.
-    fn replace_users_by_hand(&mut self, project: &Project, names: &BTreeSet<String>) {
+    fn replace_users_by_hand(&mut self, project: &ProjectName, names: &BTreeSet<String>) {
         let unproved = |service: &ServiceRecord| if service.roll == Rollout::Done { Vec::new() } else { new_secrets(service).to_vec() };
         let before: Vec<_> = self.services_of(project).map(|service| (service.name.clone(), service.version, unproved(service))).collect();
         self.replace_users_of_secrets(project, names);
@@ -176,7 +176,7 @@ impl State {
         true
     }
 
-    pub(super) fn replace_users_of_secrets(&mut self, project: &Project, names: &BTreeSet<String>) {
+    pub(super) fn replace_users_of_secrets(&mut self, project: &ProjectName, names: &BTreeSet<String>) {
         // Skip a service whose update has not placed any task yet, because the update will start its tasks with the new value anyway.
         let has_begun = |s: &ServiceRecord| s.roll != Rollout::InProgress || self.tasks_of(&s.name).any(|task| task.version == s.version);
         let user = |service: &ServiceRecord| {
@@ -185,32 +185,32 @@ impl State {
         };
         let users: Vec<_> = self.services.values().filter(|service| project.owns(&service.name)).filter_map(user).collect();
         for (service, why) in users {
-            self.replace_tasks(&service, &why, Cause::Secret);
+            self.replace_tasks(&service, &why, VersionCause::Secret);
         }
     }
 
-    pub(crate) fn secret(&self, project: &Project, name: &str) -> Option<&SecretRecord> {
+    pub(crate) fn secret(&self, project: &ProjectName, name: &str) -> Option<&SecretRecord> {
         self.secrets.as_ref()?.get(&SecretName::new(project.clone(), name))
     }
 
-    pub(crate) fn secrets_of(&self, project: &Project) -> impl Iterator<Item = (&str, &SecretRecord)> {
+    pub(crate) fn secrets_of(&self, project: &ProjectName) -> impl Iterator<Item = (&str, &SecretRecord)> {
         let from = self.secrets.iter().flat_map(|secrets| secrets.range(SecretName::new(project.clone(), "")..));
         from.take_while(|(key, _)| key.project == *project).map(|(key, record)| (key.name.as_str(), record))
     }
 
-    pub(super) fn secret_remove(&mut self, project: &Project, name: &str) -> Outcome {
+    pub(super) fn secret_remove(&mut self, project: &ProjectName, name: &str) -> CommandOutcome {
         let key = SecretName::new(project.clone(), name);
         let users = self.users_of_secrets(project).remove(name).unwrap_or_default();
         if !users.is_empty() {
             let why = format!("{} still uses the secret `{name}`: remove it from cluster.js first", users.join(", "));
-            return Outcome::refused("taken", why);
+            return CommandOutcome::refused("taken", why);
         }
         let removed = self.secrets.as_mut().and_then(|secrets| secrets.remove(&key));
         self.secrets.take_if(|secrets| secrets.is_empty());
-        Outcome::Existed(removed.is_some())
+        CommandOutcome::Existed(removed.is_some())
     }
 
-    pub(super) fn drop_secrets_of(&mut self, project: &Project) {
+    pub(super) fn drop_secrets_of(&mut self, project: &ProjectName) {
         if let Some(secrets) = &mut self.secrets {
             secrets.retain(|key, _| key.project != *project);
         }
@@ -219,7 +219,7 @@ impl State {
 
     /// For each secret of the project, the services that use it, either in their newest version or in one of their tasks. They have their
     /// short names, as in the project's `cluster.js`.
-    pub(crate) fn users_of_secrets(&self, project: &Project) -> BTreeMap<&str, Vec<String>> {
+    pub(crate) fn users_of_secrets(&self, project: &ProjectName) -> BTreeMap<&str, Vec<String>> {
         let mut users: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         let newest = self.services.values().flat_map(|service| service.spec().secrets_for_visitors().map(move |name| (service, name)));
         let of_tasks = self.specs_in_use().flat_map(|(service, spec)| spec.secrets().map(move |name| (service, name)));
@@ -238,7 +238,7 @@ impl State {
 
     /// If the spec refers to a secret that is not set, returns the reason why its tasks cannot start.
     pub(crate) fn missing_secret(&self, service: &str, spec: &ServiceSpec) -> Option<String> {
-        let keys = spec.secrets().map(|name| SecretName::new(Project::of(service), name));
+        let keys = spec.secrets().map(|name| SecretName::new(ProjectName::of(service), name));
         keys.into_iter().find(|key| self.secrets.as_ref().is_none_or(|secrets| !secrets.contains_key(key))).map(|key| key.missing())
     }
 
@@ -246,13 +246,13 @@ impl State {
     pub(crate) fn secrets_for(&self, tasks: &[TaskOrder], images: &[NextImage]) -> impl Iterator<Item = (&SecretName, &SecretRecord)> {
         let secrets = self.secrets.as_ref();
         let of = move |task: &TaskOrder| {
-            let project = Project::of(&task.service);
+            let project = ProjectName::of(&task.service);
             let login = task.spec.container.as_ref().and_then(|c| secret::login(secrets?, &project, c.image.registry()));
             let named = task.spec.secrets().filter_map(|name| secrets?.get_key_value(&SecretName::new(project.clone(), name)));
             named.chain(login).collect::<Vec<_>>()
         };
         let next =
-            move |next: &NextImage| secret::login(secrets?, &Project::of(&self.tasks.get(&next.task)?.service), next.image.registry());
+            move |next: &NextImage| secret::login(secrets?, &ProjectName::of(&self.tasks.get(&next.task)?.service), next.image.registry());
         tasks.iter().filter(|task| task.wanted).flat_map(of).chain(images.iter().filter_map(next))
     }
 }

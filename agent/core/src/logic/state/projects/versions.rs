@@ -3,7 +3,7 @@
 use super::records::no_project;
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded},
+    state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
     base::{
@@ -12,13 +12,13 @@ use disco_model::{
         limits::{IMAGE_NAME_BYTES_MAX, NAME_BYTES_MAX, VERSIONS_BYTES_KEPT, VERSIONS_KEPT},
     },
     projects::{
-        permissions::Rights,
-        project::Project,
+        permissions::Permissions,
+        project::ProjectName,
         scope,
         script::{ModuleSet, ScriptRecord},
-        version::{Standing, Version, VersionView},
+        version::{ProjectVersion, VersionStatus, VersionView},
     },
-    refusal::Reason,
+    refusal::RefusalReason,
     services::image::full_name,
     volumes::local_files::{FileList, LIST},
 };
@@ -31,17 +31,22 @@ const PATH_BYTES_MAX: usize = 256;
 const VERSIONS_KEPT_BEFORE: usize = 5;
 
 impl State {
-    pub(in crate::logic::state) fn modules_put(&mut self, project: &Project, index: u64, files: BTreeMap<String, String>) -> Outcome {
-        self.version_put(project, index, Version { files, ..Version::default() })
+    pub(in crate::logic::state) fn modules_put(
+        &mut self,
+        project: &ProjectName,
+        index: u64,
+        files: BTreeMap<String, String>,
+    ) -> CommandOutcome {
+        self.version_put(project, index, ProjectVersion { files, ..ProjectVersion::default() })
     }
 
-    pub(super) fn version_put(&mut self, project: &Project, index: u64, version: Version) -> Outcome {
+    pub(super) fn version_put(&mut self, project: &ProjectName, index: u64, version: ProjectVersion) -> CommandOutcome {
         if let Err(refused) = self.check_version(project, &version) {
             return refused;
         }
         self.open_project(project).expect("`check_version` has found room for it");
         self.adopt_rules_of_kind_8(project);
-        let Version { files, secrets, images, rights, commit, author, subject } = version;
+        let ProjectVersion { files, secrets, images, rights, commit, author, subject } = version;
         let is_by_hand = commit.is_none();
         let set = ModuleSet { version: index, pushed_ms: self.stamp_ms, files, secrets, images, rights, commit, ..ModuleSet::default() };
         let set = ModuleSet { kind: self.kind_of_new_versions(), author, subject, ..set };
@@ -58,7 +63,7 @@ impl State {
         if is_new {
             self.call_leader_again(project);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// See `ModuleSet::kind`.
@@ -67,9 +72,9 @@ impl State {
     }
 
     /// Checks what can be checked without running the script. `disco plan` makes the same call.
-    pub(crate) fn check_version(&self, project: &Project, version: &Version) -> Result<(), Outcome> {
+    pub(crate) fn check_version(&self, project: &ProjectName, version: &ProjectVersion) -> Result<(), CommandOutcome> {
         let (files, most) = (&version.files, self.capacity());
-        let refused = |code, why| Err(Outcome::refused(code, why));
+        let refused = |code, why| Err(CommandOutcome::refused(code, why));
         if !files.contains_key(ENTRY) {
             return refused("invalid", format!("the modules lack `{ENTRY}`, which a cluster's script begins with"));
         }
@@ -104,7 +109,7 @@ impl State {
     }
 
     /// See `ScriptRecord::local_volumes`.
-    fn adopt_rules_of_kind_8(&mut self, project: &Project) {
+    fn adopt_rules_of_kind_8(&mut self, project: &ProjectName) {
         if self.allows(kinds::LOCAL_VOLUMES)
             && let Some(script) = self.script_mut(project)
         {
@@ -113,7 +118,7 @@ impl State {
     }
 
     /// Makes the script's `leader()` hook run once for the newly activated modules, even if the leader stays the same.
-    fn call_leader_again(&mut self, project: &Project) {
+    fn call_leader_again(&mut self, project: &ProjectName) {
         // Earlier releases (before kind 7) call the hook only after an election.
         let calls_again = self.allows(kinds::LEADER_HOOK_PER_APPLY);
         if let Some(script) = self.script_mut(project).filter(|_| calls_again) {
@@ -122,24 +127,26 @@ impl State {
     }
 
     /// The version that a rollback returns to: the one with this number, or else the previous one.
-    pub(crate) fn rollback_target(&self, project: &Project, number: Option<u32>) -> Result<&ModuleSet, Outcome> {
+    pub(crate) fn rollback_target(&self, project: &ProjectName, number: Option<u32>) -> Result<&ModuleSet, CommandOutcome> {
         let script = self.script_of(project).ok_or_else(|| no_project(project))?;
         match number {
-            Some(version) => script.with_number(version).ok_or_else(|| Outcome::because(Reason::NoVersion { version })),
-            None => script.before().ok_or_else(|| Outcome::refused("not_found", "there are no earlier modules to go back to".into())),
+            Some(version) => script.with_number(version).ok_or_else(|| CommandOutcome::because(RefusalReason::NoVersion { version })),
+            None => {
+                script.before().ok_or_else(|| CommandOutcome::refused("not_found", "there are no earlier modules to go back to".into()))
+            }
         }
     }
 
     pub(in crate::logic::state) fn modules_rollback(
         &mut self,
-        project: &Project,
+        project: &ProjectName,
         index: u64,
         number: Option<u32>,
-        rights: Option<Rights>,
-    ) -> Outcome {
+        rights: Option<Permissions>,
+    ) -> CommandOutcome {
         let was_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
         let outcome = self.return_to(project, number, rights);
-        if outcome == Outcome::Done {
+        if outcome == CommandOutcome::Done {
             // The cluster's own return has left some services out, so the same version must be declared anew.
             if let Some(script) = self.script_mut(project).filter(|script| was_undone && script.applied == script.version) {
                 script.sets.iter_mut().filter(|set| set.version == script.applied).for_each(|set| set.version = index);
@@ -150,7 +157,12 @@ impl State {
         outcome
     }
 
-    pub(in crate::logic::state) fn return_to(&mut self, project: &Project, number: Option<u32>, rights: Option<Rights>) -> Outcome {
+    pub(in crate::logic::state) fn return_to(
+        &mut self,
+        project: &ProjectName,
+        number: Option<u32>,
+        rights: Option<Permissions>,
+    ) -> CommandOutcome {
         let version = match self.rollback_target(project, number) {
             Ok(set) => set.version,
             Err(refused) => return refused,
@@ -165,11 +177,11 @@ impl State {
         script.error.clear();
         self.call_leader_again(project);
         self.adopt_rules_of_kind_8(project);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Notes that the declaration of the project's current version has taken effect, with these images.
-    pub(super) fn record_in_force(&mut self, project: &Project, images: BTreeMap<String, Digest>) {
+    pub(super) fn record_in_force(&mut self, project: &ProjectName, images: BTreeMap<String, Digest>) {
         let Some(script) = self.script_mut(project) else { return };
         let version = script.version;
         // Only versions of kind 8 have numbers.
@@ -190,17 +202,17 @@ impl State {
         sets.flat_map(|set| set.images.iter().flatten())
     }
 
-    pub(crate) fn history(&self, project: &Project) -> Vec<VersionView> {
+    pub(crate) fn history(&self, project: &ProjectName) -> Vec<VersionView> {
         let Some(script) = self.script_of(project) else { return Vec::new() };
         let in_force = script.in_force().map(|set| set.version);
         let view = |(number, set): (u32, &ModuleSet)| {
             let is_current = set.version == script.version;
             let standing = match is_current {
-                _ if Some(set.version) == in_force => Standing::InForce,
-                true if script.error.is_empty() => Standing::Waiting,
-                false if set.failure.is_some() => Standing::Failed,
-                false if set.was_in_force.is_some() || set.number.is_none() => Standing::Earlier,
-                _ => Standing::Failed,
+                _ if Some(set.version) == in_force => VersionStatus::InForce,
+                true if script.error.is_empty() => VersionStatus::Waiting,
+                false if set.failure.is_some() => VersionStatus::Failed,
+                false if set.was_in_force.is_some() || set.number.is_none() => VersionStatus::Earlier,
+                _ => VersionStatus::Failed,
             };
             let previous = script.previous_of(set);
             let [files, images, secrets] = previous
@@ -221,7 +233,10 @@ impl State {
                 commit: set.commit.clone(),
                 author: set.author.clone(),
                 subject: set.subject.clone(),
-                failure: set.failure.clone().or_else(|| Some(script.error.clone()).filter(|_| is_current && standing == Standing::Failed)),
+                failure: set
+                    .failure
+                    .clone()
+                    .or_else(|| Some(script.error.clone()).filter(|_| is_current && standing == VersionStatus::Failed)),
             }
         };
         script.numbered().map(view).collect()
@@ -284,7 +299,7 @@ fn is_same(known: &ModuleSet, new: &ModuleSet) -> bool {
 }
 
 /// The files, images and secrets that differ.
-fn differences(project: &Project, old: &ModuleSet, new: &ModuleSet) -> [Vec<String>; 3] {
+fn differences(project: &ProjectName, old: &ModuleSet, new: &ModuleSet) -> [Vec<String>; 3] {
     let images = old.images.as_ref().zip(new.images.as_ref()).map(|(old, new)| changed(old, new)).unwrap_or_default();
     let prefix = project.image_name("./");
     let as_written = |name: String| name.strip_prefix(&prefix).map_or_else(|| name.clone(), |path| format!("./{path}"));

@@ -2,7 +2,7 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome},
+    state::{State, apply::CommandOutcome},
 };
 use disco_model::{
     base::ids::NodeId,
@@ -24,10 +24,10 @@ impl State {
             .then(|| Command::NodeArchitecture { node, architecture: reported.into() })
     }
 
-    pub(in crate::logic::state) fn node_architecture(&mut self, id: NodeId, architecture: String) -> Outcome {
-        let Some(node) = self.nodes.get_mut(&id) else { return Outcome::refused("not_found", format!("no node {id}")) };
+    pub(in crate::logic::state) fn node_architecture(&mut self, id: NodeId, architecture: String) -> CommandOutcome {
+        let Some(node) = self.nodes.get_mut(&id) else { return CommandOutcome::refused("not_found", format!("no node {id}")) };
         node.architecture = Some(architecture);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// `None`: the image runs anywhere, or the state does not know it.

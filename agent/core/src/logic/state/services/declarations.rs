@@ -6,7 +6,7 @@
 use super::migrations::note_unmigrated;
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded, projects::records::no_project},
+    state::{State, apply::CommandOutcome, events::bounded, projects::records::no_project},
 };
 use disco_model::{
     base::{
@@ -15,10 +15,10 @@ use disco_model::{
     },
     cluster::node::{NodeRecord, NodeState},
     network::link::{is_link_name, link_variable},
-    projects::{change::LinkTarget, project::Project, rollback::UpdateOrigin},
-    refusal::Reason,
+    projects::{change::LinkTarget, project::ProjectName, rollback::UpdateOrigin},
+    refusal::RefusalReason,
     services::{
-        container::{Filling, Image},
+        container::{Image, MountContent},
         service,
         service::{Replicas, ServiceSpec, single_of},
         service_record::{Rollout, ServiceRecord},
@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Why a service gets a new version.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::logic::state) enum Cause {
+pub(in crate::logic::state) enum VersionCause {
     /// Its spec has changed.
     Change,
     /// The same containers start again, with their files.
@@ -74,34 +74,34 @@ impl State {
         self.services.values().map(|service| (service, service.spec())).chain(older)
     }
 
-    pub(in crate::logic::state) fn service_set(&mut self, project: &Project, name: String, spec: ServiceSpec) -> Outcome {
+    pub(in crate::logic::state) fn service_set(&mut self, project: &ProjectName, name: String, spec: ServiceSpec) -> CommandOutcome {
         let services_max = self.capacity().services;
         if self.script_of(project).is_none() {
             return no_project(project);
         }
         if let Err(why) = self.check_service(project, &name, &spec) {
-            return Outcome::refused("invalid", why);
+            return CommandOutcome::refused("invalid", why);
         }
         if spec.after.is_some() || spec.network_owner().is_some() || spec.public.is_some() {
             let own = self.services.values().filter(|service| project.owns(&service.name));
             let mut all: BTreeMap<String, ServiceSpec> = own.map(|service| (service.name.clone(), service.spec().clone())).collect();
             all.insert(name.clone(), spec.clone());
             if let Err(why) = self.check_after(project, &all).and_then(|()| self.check_public(project, &all)) {
-                return Outcome::refused("invalid", why);
+                return CommandOutcome::refused("invalid", why);
             }
         }
         if spec.public.is_some() || spec.has_public_port() {
             let own = self.services.values().filter(|service| project.owns(&service.name) && service.name != name);
             let all = own.map(|service| (service.name.clone(), service.spec().clone())).chain([(name.clone(), spec.clone())]);
             if let Err(why) = self.check_ports(project, &all.collect()) {
-                return Outcome::refused("invalid", why);
+                return CommandOutcome::refused("invalid", why);
             }
         }
         if !self.services.contains_key(&name) && self.services.len() >= services_max {
-            return Outcome::because(Reason::TooManyServices { max: services_max });
+            return CommandOutcome::because(RefusalReason::TooManyServices { max: services_max });
         }
         self.set_spec(name, spec);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Creates or changes a service whose spec was already checked. An identical spec changes nothing.
@@ -110,7 +110,7 @@ impl State {
             Some(known) if *known.spec() == spec => {}
             Some(_) => {
                 let copies = self.copy_before(&name, &spec);
-                let version = self.add_version(&name, spec, Cause::Change);
+                let version = self.add_version(&name, spec, VersionCause::Change);
                 self.services.entry(name.clone()).and_modify(|service| service.update_copies = copies);
                 if self.tasks_of(&name).all(|task| task.version != version) {
                     self.services.entry(name.clone()).and_modify(|service| service.held_files = None);
@@ -167,7 +167,7 @@ impl State {
 
     /// Adds the next version, and returns its number. If the change does not affect a task's process, the task moves to the new version
     /// without a restart. For any other `cause`, all tasks are replaced.
-    fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: Cause) -> u64 {
+    fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: VersionCause) -> u64 {
         let (remembers_restart, stops_first) = (self.allows(kinds::VERSION_HISTORY), self.allows(kinds::HAND_OVER));
         let takes_back = self.allows(kinds::FAILED_UPDATES);
         let migration = self.next_migration(name, &spec);
@@ -176,9 +176,10 @@ impl State {
         service.replicas_for_load = count;
         service.ports_in_use.iter_mut().for_each(|list| list.retain(|(_, found)| found.port.is_among(&spec.ports)));
         note_unmigrated(service);
-        let goes_on = cause != Cause::Change && service.roll == Rollout::InProgress && service.origin != Some(UpdateOrigin::WentBack);
+        let goes_on =
+            cause != VersionCause::Change && service.roll == Rollout::InProgress && service.origin != Some(UpdateOrigin::WentBack);
         service.origin.take_if(|_| !goes_on);
-        service.changed_data.take_if(|_| cause == Cause::Change);
+        service.changed_data.take_if(|_| cause == VersionCause::Change);
         // A migration has brought other files into the folder of the old tasks. Only a new task brings these back.
         let has_other_files = takes_back && service.spec().before.is_some() && service.roll != Rollout::Done;
         let has_other_files = has_other_files && service.spec().edited_folder(&spec).is_some();
@@ -188,14 +189,14 @@ impl State {
             service.last_completed = Some(service.version);
         }
         // A restart of a version that has worked has nothing to do with the copies before it.
-        service.update_copies.take_if(|_| cause != Cause::Change && service.roll == Rollout::Done);
+        service.update_copies.take_if(|_| cause != VersionCause::Change && service.roll == Rollout::Done);
         let next = service.version + 1;
         let old = service.spec();
-        if cause == Cause::Secret || (&old.deploy, &old.env, &old.env_secrets) != (&spec.deploy, &spec.env, &spec.env_secrets) {
+        if cause == VersionCause::Secret || (&old.deploy, &old.env, &old.env_secrets) != (&spec.deploy, &spec.env, &spec.env_secrets) {
             service.deploy.take_if(|_| spec.deploy.is_none());
             service.deploy.iter_mut().for_each(|record| record.reconsider());
         }
-        if cause == Cause::Change && !has_other_files {
+        if cause == VersionCause::Change && !has_other_files {
             for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {
                 if service.specs.get(&task.version).is_some_and(|runs| task.outlasts(runs, &spec)) {
                     task.version = next;
@@ -213,7 +214,7 @@ impl State {
         (service.roll, service.went_back) = (Rollout::InProgress, None);
         self.drop_unused_specs(name);
         if self.allows(kinds::HAND_OVER) {
-            self.mark_hand_overs(name, cause == Cause::Restart);
+            self.mark_hand_overs(name, cause == VersionCause::Restart);
             self.restart_dependents(name);
         }
         next
@@ -232,7 +233,7 @@ impl State {
         let is_permanent = |other: &&ServiceRecord| other.spec().schedule.is_none() && other.halt.is_none() && other.name != name;
         let others: Vec<String> = self.services.values().filter(is_permanent).filter(asks).map(|other| other.name.clone()).collect();
         for other in others {
-            self.replace_tasks(&other, &format!("it restarts with {name}"), Cause::Restart);
+            self.replace_tasks(&other, &format!("it restarts with {name}"), VersionCause::Restart);
         }
     }
 
@@ -247,10 +248,10 @@ impl State {
         service.specs.retain(|version, _| kept.contains(version));
     }
 
-    pub(in crate::logic::state) fn service_scale(&mut self, name: &str, replicas: u32) -> Outcome {
+    pub(in crate::logic::state) fn service_scale(&mut self, name: &str, replicas: u32) -> CommandOutcome {
         let tasks_max = self.capacity().tasks;
         if replicas as usize > tasks_max {
-            return Outcome::because(Reason::TooManyTasks { tasks: replicas, max: tasks_max });
+            return CommandOutcome::because(RefusalReason::TooManyTasks { tasks: replicas, max: tasks_max });
         }
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let declared = service.spec().replicas;
@@ -259,10 +260,10 @@ impl State {
                 format!("service `{name}` runs on every node, so it cannot be scaled; set `replicas` in cluster.js to a number first"),
                 format!("service `{name}` runs on every node; it has no number of copies"),
             );
-            return Outcome::refused("invalid", why);
+            return CommandOutcome::refused("invalid", why);
         }
         if service.spec().is_external() {
-            return Outcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no copies"));
+            return CommandOutcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no copies"));
         }
         if replicas > 1
             && !service.spec().shares_volumes_among_tasks()
@@ -270,16 +271,16 @@ impl State {
         {
             let mounts = service.spec().container.iter().flat_map(|container| &container.mounts);
             let is_of_image =
-                mounts.filter(|mount| mount.source.volume() == Some(volume)).any(|mount| mount.filling == Some(Filling::OfImage));
+                mounts.filter(|mount| mount.source.volume() == Some(volume)).any(|mount| mount.filling == Some(MountContent::OfImage));
             let way = if is_of_image { "; declare its `replicas` instead, or `image_volumes: false`" } else { "" };
             let why = format!("service `{name}` runs at most once: only one task may write to its volume {volume}{way}");
-            return Outcome::refused("invalid", why);
+            return CommandOutcome::refused("invalid", why);
         }
         if replicas > 1 && service.spec().deploy.is_some() {
-            return Outcome::refused("invalid", format!("service `{name}` deploys a project: 0 pauses it, and 1 lets it run again"));
+            return CommandOutcome::refused("invalid", format!("service `{name}` deploys a project: 0 pauses it, and 1 lets it run again"));
         }
         if replicas > 1 && service.spec().schedule.is_some() {
-            return Outcome::refused("invalid", format!("service `{name}` has a schedule: 0 pauses it, and 1 lets it run again"));
+            return CommandOutcome::refused("invalid", format!("service `{name}` has a schedule: 0 pauses it, and 1 lets it run again"));
         }
         let before = if let Replicas::Count(count) = declared { service.replicas_by_hand.unwrap_or(count) } else { self.desired(service) };
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
@@ -288,15 +289,15 @@ impl State {
         if before != replicas {
             self.event("service.updated", name, &format!("scaled from {before} to {replicas}"));
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(in crate::logic::state) fn service_restart(&mut self, name: &str) -> Outcome {
+    pub(in crate::logic::state) fn service_restart(&mut self, name: &str) -> CommandOutcome {
         self.services.get_mut(name).into_iter().for_each(|service| service.ports_in_use = None);
         match self.services.get(name) {
             None => return no_service(name),
             Some(service) if service.halt.is_some() => {
-                return self.with_services(&Project::of(name), &[name.into()], State::start_services);
+                return self.with_services(&ProjectName::of(name), &[name.into()], State::start_services);
             }
             Some(service) if service.spec().schedule.is_some() => return self.run_now(name),
             Some(_) => {}
@@ -306,12 +307,12 @@ impl State {
         // A task with the old value of a secret has the same spec, but must serve until one with the new value runs.
         let renewed = self.services.get(name).and_then(|service| service.renewed).filter(|_| self.allows(kinds::FAILED_UPDATES));
         let is_outdated = self.tasks_of(name).any(|task| task.wanted && Some(task.version) < renewed && task.hands_over.is_none());
-        self.replace_tasks(name, &why, if is_outdated { Cause::Secret } else { Cause::Restart });
-        Outcome::Done
+        self.replace_tasks(name, &why, if is_outdated { VersionCause::Secret } else { VersionCause::Restart });
+        CommandOutcome::Done
     }
 
     /// Creates a version with the same spec, so that new tasks replace all tasks of the service.
-    pub(in crate::logic::state) fn replace_tasks(&mut self, name: &str, why: &str, cause: Cause) {
+    pub(in crate::logic::state) fn replace_tasks(&mut self, name: &str, why: &str, cause: VersionCause) {
         let Some(spec) = self.services.get(name).map(|service| service.spec().clone()) else { return };
         if spec.schedule.is_some() || single_of(name).is_some() {
             // The next run of a schedule begins with a new task anyway. `disco run` never replaces its task.
@@ -321,10 +322,10 @@ impl State {
         self.event("service.updated", name, &format!("{}: {why}", self.version_text(name, version)));
     }
 
-    pub(in crate::logic::state) fn service_rollback(&mut self, name: &str) -> Outcome {
+    pub(in crate::logic::state) fn service_rollback(&mut self, name: &str) -> CommandOutcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let Some(target) = service.rollback_target() else {
-            return Outcome::because(Reason::NoEarlierVersion { service: name.into() });
+            return CommandOutcome::because(RefusalReason::NoEarlierVersion { service: name.into() });
         };
         let spec = service.specs.get(&target).expect("a rollback target is a kept spec").clone();
         // Earlier releases (before kind 7) do not keep the reason.
@@ -334,7 +335,7 @@ impl State {
             None
         };
         let failed_migration = service.failed_migration;
-        let version = self.add_version(name, spec, Cause::Change);
+        let version = self.add_version(name, spec, VersionCause::Change);
         let before = format!("version {version}: as version {target} was");
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
         let text = match self.allows(kinds::FAILED_UPDATES) {
@@ -346,22 +347,22 @@ impl State {
             service.update_copies.iter_mut().flatten().for_each(|copy| copy.step = UpdateCopyStep::Over);
         }
         self.event("service.updated", name, &text);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// `disco link add` and `rm`: makes a version of the service with these changes.
     pub(in crate::logic::state) fn service_links(
         &mut self,
-        project: &Project,
+        project: &ProjectName,
         service: String,
         changes: BTreeMap<String, Option<LinkTarget>>,
-    ) -> Outcome {
+    ) -> CommandOutcome {
         let Some(mut spec) = self.services.get(&service).map(|known| known.spec().clone()) else { return no_service(&service) };
         let links = spec.links.get_or_insert_default();
         for (name, target) in changes {
             if !is_link_name(&name) {
                 let name = bounded(&name, NAME_BYTES_MAX);
-                return Outcome::refused("invalid", format!("a link's name has letters, digits, `-`, `_` and `.`, not `{name}`"));
+                return CommandOutcome::refused("invalid", format!("a link's name has letters, digits, `-`, `_` and `.`, not `{name}`"));
             }
             match target {
                 Some(target) if !self.services.contains_key(&target.service) => return no_service(&target.service),
@@ -370,7 +371,7 @@ impl State {
                     links.insert(name, target.service);
                 }
                 None if links.remove(&name).is_some() => drop(spec.env.remove(&link_variable(&name, "PORT"))),
-                None => return Outcome::because(Reason::NoLink { service: service.to_owned(), link: name.to_owned() }),
+                None => return CommandOutcome::because(RefusalReason::NoLink { service: service.to_owned(), link: name.to_owned() }),
             }
         }
         spec.links.take_if(|links| links.is_empty());
@@ -378,28 +379,28 @@ impl State {
     }
 
     /// `disco service update`: switches the service to a newer image with the same name.
-    pub(in crate::logic::state) fn service_image(&mut self, name: &str, image: Image) -> Outcome {
+    pub(in crate::logic::state) fn service_image(&mut self, name: &str, image: Image) -> CommandOutcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let mut spec = service.spec().clone();
         match spec.container.as_mut().map(|container| &mut container.image) {
             Some(known) if known.name == image.name && image.digest.is_some() => *known = image,
-            _ => return Outcome::refused("stale", format!("service `{name}` uses another image now")),
+            _ => return CommandOutcome::refused("stale", format!("service `{name}` uses another image now")),
         }
         self.set_spec(name.to_owned(), spec);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// `disco up --force-recreate`.
     pub(in crate::logic::state) fn recreate_services(&mut self, names: &[String]) {
-        names.iter().for_each(|name| self.replace_tasks(name, "new containers", Cause::Secret));
+        names.iter().for_each(|name| self.replace_tasks(name, "new containers", VersionCause::Secret));
     }
 
-    pub(in crate::logic::state) fn record_rollout(&mut self, name: &str, version: u64, roll: Rollout) -> Outcome {
+    pub(in crate::logic::state) fn record_rollout(&mut self, name: &str, version: u64, roll: Rollout) -> CommandOutcome {
         let (attempt, shown) = (self.attempt_of(name), self.version_text(name, version));
         let takes_back = self.allows(kinds::FAILED_UPDATES);
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         if service.version != version {
-            return Outcome::refused("stale", format!("service `{name}` is at version {}", service.version));
+            return CommandOutcome::refused("stale", format!("service `{name}` is at version {}", service.version));
         }
         // The reason ends with sentences about each copy before the update.
         let roll = match roll {
@@ -428,7 +429,7 @@ impl State {
             }
             self.drop_unused_specs(name);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Leaves out the services that `disco run`, builds and migrations make.
@@ -487,14 +488,14 @@ pub(crate) fn has_labels(node: &NodeRecord, spec: &ServiceSpec) -> bool {
     spec.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
 }
 
-pub(super) fn no_service(name: &str) -> Outcome {
-    Outcome::because(Reason::NoService { service: bounded(name, NAME_BYTES_MAX) })
+pub(super) fn no_service(name: &str) -> CommandOutcome {
+    CommandOutcome::because(RefusalReason::NoService { service: bounded(name, NAME_BYTES_MAX) })
 }
 
 impl State {
     /// Checks a service before it enters the state. Usually the leader has already refused an invalid spec. This check protects the state in
     /// case the leader missed it.
-    pub(in crate::logic::state) fn check_service(&self, project: &Project, name: &str, spec: &ServiceSpec) -> Result<(), String> {
+    pub(in crate::logic::state) fn check_service(&self, project: &ProjectName, name: &str, spec: &ServiceSpec) -> Result<(), String> {
         let tasks_max = self.capacity().tasks;
         let links_max = self.capacity().links;
         let spec_bytes_max = self.capacity().spec_bytes;
@@ -522,7 +523,7 @@ impl State {
         spec.check_replica_range().map_err(|why| format!("service `{name}`: {why}"))?;
         spec.check_network(name).map_err(|why| format!("service `{name}`: {why}"))?;
         for volume in spec.container.iter().flat_map(|container| container.volumes()) {
-            let owner = if self.allows(kinds::SCOPES) { Project::of(volume) } else { project.clone() };
+            let owner = if self.allows(kinds::SCOPES) { ProjectName::of(volume) } else { project.clone() };
             if !owner.owns(volume) || !service::is_name(&owner.short_name(volume)) {
                 return Err(format!("service `{name}`: `{}` is no volume of its project", bounded(volume, NAME_BYTES_MAX)));
             }

@@ -3,17 +3,17 @@
 use super::declarations::has_labels;
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded},
+    state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
     base::{ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
     cluster::node::{NodeRecord, NodeState},
     command::Command,
     machines::node_image::is_volunteer,
-    network::link::Endpoint,
+    network::link::TaskEndpoint,
     problem::Problem,
     services::{
-        docker::{ContainerSeen, DockerSeen, DockerTarget, EXPOSED_PORTS_MAX, NO_TASK, Presence},
+        docker::{ContainerObservation, ContainerPresence, DockerObservation, DockerTarget, EXPOSED_PORTS_MAX, NO_TASK},
         service::ServiceSpec,
     },
 };
@@ -24,7 +24,7 @@ enum Search<'a> {
     /// A node has not looked yet.
     Open,
     Missing,
-    Found(&'a NodeRecord, &'a ContainerSeen),
+    Found(&'a NodeRecord, &'a ContainerObservation),
     /// Stopped containers and lost nodes count, so that a fault never leads a link to another database.
     Several(Vec<String>),
 }
@@ -41,20 +41,23 @@ impl State {
     }
 
     /// The command to propose if a node sees something else than its record has.
-    pub fn docker_change(&self, id: NodeId, seen: Option<&DockerSeen>) -> Option<Command> {
+    pub fn docker_change(&self, id: NodeId, seen: Option<&DockerObservation>) -> Option<Command> {
         // A volunteer's container with the right name would get the links to a database, or block them.
         let node = self.nodes.get(&id).filter(|node| !is_volunteer(node))?;
         let seen = seen.filter(|_| self.allows(kinds::DOCKER))?;
         let container = |name: &String| {
             // A node that begins to watch must not interrupt the links to other nodes while it looks.
-            let known = node.docker.as_ref().map_or(Some(ContainerSeen::default()), |docker| docker.containers.get(name).cloned());
+            let known = node.docker.as_ref().map_or(Some(ContainerObservation::default()), |docker| docker.containers.get(name).cloned());
             let now = seen.containers.get(name).or(known.as_ref())?;
             // Docker lists no ports for a stopped container, but a task that starts meanwhile needs NAME_PORT.
-            let ports = &known.as_ref().filter(|_| now.presence == Presence::Stopped).unwrap_or(now).ports;
-            Some((name.clone(), ContainerSeen { presence: now.presence, ports: ports.iter().copied().take(EXPOSED_PORTS_MAX).collect() }))
+            let ports = &known.as_ref().filter(|_| now.presence == ContainerPresence::Stopped).unwrap_or(now).ports;
+            Some((
+                name.clone(),
+                ContainerObservation { presence: now.presence, ports: ports.iter().copied().take(EXPOSED_PORTS_MAX).collect() },
+            ))
         };
         let docker = (!seen.socket.is_empty()).then(|| {
-            Box::new(DockerSeen {
+            Box::new(DockerObservation {
                 socket: bounded(&seen.socket, EVENT_TEXT_BYTES_MAX),
                 trouble: seen.trouble.as_ref().map(|why| bounded(why, EVENT_TEXT_BYTES_MAX)),
                 containers: self.containers_sought(node).into_iter().filter_map(container).collect(),
@@ -63,10 +66,10 @@ impl State {
         (docker != node.docker).then_some(Command::NodeDocker { node: id, docker })
     }
 
-    pub(in crate::logic::state) fn node_docker(&mut self, id: NodeId, docker: Option<Box<DockerSeen>>) -> Outcome {
-        let Some(node) = self.nodes.get_mut(&id) else { return Outcome::refused("not_found", format!("no node {id}")) };
+    pub(in crate::logic::state) fn node_docker(&mut self, id: NodeId, docker: Option<Box<DockerObservation>>) -> CommandOutcome {
+        let Some(node) = self.nodes.get_mut(&id) else { return CommandOutcome::refused("not_found", format!("no node {id}")) };
         node.docker = docker;
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     fn search(&self, target: &DockerTarget) -> Search<'_> {
@@ -76,7 +79,7 @@ impl State {
             is_watched = true;
             match docker.containers.get(&target.container) {
                 None if node.state != NodeState::Lost && docker.trouble.is_none() => return Search::Open,
-                Some(seen) if seen.presence != Presence::Absent => found.push((node, seen)),
+                Some(seen) if seen.presence != ContainerPresence::Absent => found.push((node, seen)),
                 _ => {}
             }
         }
@@ -88,7 +91,7 @@ impl State {
         }
     }
 
-    pub(in crate::logic::state) fn docker_container(&self, spec: &ServiceSpec) -> Option<(&NodeRecord, &ContainerSeen)> {
+    pub(in crate::logic::state) fn docker_container(&self, spec: &ServiceSpec) -> Option<(&NodeRecord, &ContainerObservation)> {
         if let Search::Found(node, seen) = self.search(spec.docker.as_ref()?) { Some((node, seen)) } else { None }
     }
 
@@ -98,10 +101,10 @@ impl State {
     }
 
     /// A stopped container has an endpoint too, so that its links work again without a leader.
-    pub(in crate::logic::state) fn docker_endpoint(&self, spec: &ServiceSpec) -> Option<Endpoint> {
+    pub(in crate::logic::state) fn docker_endpoint(&self, spec: &ServiceSpec) -> Option<TaskEndpoint> {
         let (node, seen) = self.docker_container(spec)?;
         let ports = spec.ports.iter().map(|port| port.port).chain(seen.ports.iter().copied()).map(|port| (port, port)).collect();
-        Some(Endpoint { task: NO_TASK, node: node.id, address: node.address.clone(), ports, own_network: true, routed: None })
+        Some(TaskEndpoint { task: NO_TASK, node: node.id, address: node.address.clone(), ports, own_network: true, routed: None })
     }
 
     /// Whether the node has the labels for a task, and the Docker whose socket it mounts. If no node with these labels watches a Docker, the
@@ -136,10 +139,14 @@ impl State {
             Search::Several(nodes) => format!("{} each have one; choose with `external.node`", nodes.join(" and ")),
             Search::Found(node, seen) => match seen.presence {
                 _ if node.state == NodeState::Lost => format!("its node {} is lost", node.name),
-                Presence::Absent | Presence::Stopped => format!("it does not run; `docker start` on {} starts it", node.name),
-                Presence::WithoutAddress => format!("it has no address; `docker network connect` on {} gives it one", node.name),
-                Presence::Running if seen.ports.is_empty() && spec.ports.is_empty() => "it exposes no TCP port; name one in `ports`".into(),
-                Presence::Running => return None,
+                ContainerPresence::Absent | ContainerPresence::Stopped => {
+                    format!("it does not run; `docker start` on {} starts it", node.name)
+                }
+                ContainerPresence::WithoutAddress => format!("it has no address; `docker network connect` on {} gives it one", node.name),
+                ContainerPresence::Running if seen.ports.is_empty() && spec.ports.is_empty() => {
+                    "it exposes no TCP port; name one in `ports`".into()
+                }
+                ContainerPresence::Running => return None,
             },
         })
     }

@@ -10,8 +10,8 @@ use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
     problem::Problem,
     projects::{
-        permissions::Rights,
-        project::Project,
+        permissions::Permissions,
+        project::ProjectName,
         rollback::{ChangedData, FailedVersion, UpdateOrigin},
         script::{Declaration, ModuleSet, ScriptRecord},
     },
@@ -59,7 +59,7 @@ impl State {
         let Some(service) = self.services.get(name).filter(|_| self.allows(kinds::FAILED_UPDATES) && single_of(name).is_none()) else {
             return;
         };
-        let (spec, project) = (service.spec(), Project::of(name));
+        let (spec, project) = (service.spec(), ProjectName::of(name));
         let (goes_back, takes_change_back, task) = match attempt {
             Attempt::Failed { task } => (spec.goes_back(), spec.takes_change_back(), task),
             Attempt::Waited => (spec.update.rollback, spec.update.rollback, None),
@@ -107,12 +107,12 @@ impl State {
         }
     }
 
-    fn change_version(&mut self, project: &Project, number: u32, change: impl FnOnce(&mut ModuleSet)) {
+    fn change_version(&mut self, project: &ProjectName, number: u32, change: impl FnOnce(&mut ModuleSet)) {
         self.script_mut(project).and_then(|script| script.sets.iter_mut().find(|set| set.number == Some(number))).map(change);
     }
 
     /// Called before a new version takes effect. See `ModuleSet::updated_images`.
-    pub(in crate::logic::state) fn note_updated_images(&mut self, project: &Project) {
+    pub(in crate::logic::state) fn note_updated_images(&mut self, project: &ProjectName) {
         let in_force = self.script_of(project).and_then(|script| script.in_force()).filter(|_| self.allows(kinds::FAILED_UPDATES));
         let Some((number, pinned)) = in_force.and_then(|set| set.number.zip(set.images.as_ref())) else { return };
         let updated = |service: &ServiceRecord| {
@@ -127,9 +127,9 @@ impl State {
     /// Returns to the version `target`, because the current one has failed. `rights` keep a deploy certificate from gaining any that way.
     pub(in crate::logic::state) fn undo_version(
         &mut self,
-        project: &Project,
+        project: &ProjectName,
         target: Option<u32>,
-        rights: Option<Rights>,
+        rights: Option<Permissions>,
         (service, why, task): (&str, &str, Option<String>),
     ) {
         let Some(script) = self.script_of(project).filter(|script| script.failed.is_none()) else { return };
@@ -146,13 +146,13 @@ impl State {
     pub(super) fn is_being_undone(&self, service: &ServiceRecord) -> bool {
         let is_pending = |script: &&ScriptRecord| script.failed.is_some() && script.applied != script.version;
         matches!(service.origin, Some(UpdateOrigin::Apply { .. }))
-            && self.script_of(&Project::of(&service.name)).filter(is_pending).is_some()
+            && self.script_of(&ProjectName::of(&service.name)).filter(is_pending).is_some()
     }
 
     /// Fits the declaration to which the cluster itself returns. Returns the services that stay as they are, which it no longer has then.
     pub(in crate::logic::state) fn limit_undo(
         &mut self,
-        project: &Project,
+        project: &ProjectName,
         declaration: &mut Declaration,
         secrets: &mut SecretChanges,
     ) -> BTreeSet<String> {
@@ -189,7 +189,7 @@ impl State {
     }
 
     /// Called when new modules have taken effect. `before`: the project's services until then.
-    pub(in crate::logic::state) fn note_origins(&mut self, project: &Project, before: &BTreeMap<String, Before>) {
+    pub(in crate::logic::state) fn note_origins(&mut self, project: &ProjectName, before: &BTreeMap<String, Before>) {
         let Some(script) = self.script_of(project).filter(|_| self.allows(kinds::FAILED_UPDATES)) else { return };
         let (number, failed) = (script.number_in_force.filter(|_| script.is_return.is_none()), script.failed.clone());
         for service in self.services.values_mut().filter(|service| project.owns(&service.name) && single_of(&service.name).is_none()) {
@@ -212,7 +212,7 @@ impl State {
     }
 
     /// See `note_origins`.
-    pub(in crate::logic::state) fn services_before(&self, project: &Project) -> BTreeMap<String, Before> {
+    pub(in crate::logic::state) fn services_before(&self, project: &ProjectName) -> BTreeMap<String, Before> {
         let before = |service: &ServiceRecord| Before {
             version: service.version,
             unfinished: service
@@ -227,7 +227,7 @@ impl State {
 
     /// Called when an update is complete, also one that had stopped.
     pub(super) fn forget_failure(&mut self, name: &str) {
-        let project = Project::of(name);
+        let project = ProjectName::of(name);
         let Some(script) = self.script_of(&project).filter(|script| script.failed.is_none()) else { return };
         if let Some(number) = script.in_force().and_then(|set| set.failure.as_ref().and(set.number))
             && self.services_of(&project).all(|service| !matches!(service.roll, Rollout::Stopped(_)))
@@ -255,13 +255,13 @@ impl State {
 
     /// The number of its project's version that the service follows.
     pub(crate) fn version_number(&self, service: &str) -> Option<u32> {
-        let script = self.script_of(&Project::of(service))?;
+        let script = self.script_of(&ProjectName::of(service))?;
         let stays = self.services.get(service).is_some_and(|service| service.changed_data.is_some());
         script.failed.as_ref().filter(|_| stays).map(|failed| failed.number).or(script.shown_number())
     }
 
     pub(crate) fn rollback_problems(&self) -> impl Iterator<Item = Problem> {
-        let return_of = |project: &Project| {
+        let return_of = |project: &ProjectName| {
             let script = self.script_of(project)?;
             Some((script.failed.as_ref()?, script.current()?.number?))
         };
@@ -280,7 +280,7 @@ impl State {
             let old = service.rollback_target().map(|version| &service.specs[&version]);
             let copy = |volume: &String| Some(self.copy_before_change(name, old?, volume)?.snapshot());
             let snapshots = volumes.iter().map(copy).collect::<Option<_>>().unwrap_or_default();
-            let version = return_of(&Project::of(name)).map(|(_, number)| number);
+            let version = return_of(&ProjectName::of(name)).map(|(_, number)| number);
             Some(Problem::RollbackWaits { service: name.clone(), volumes, snapshots, version })
         });
         versions.chain(went_back).chain(waiting)

@@ -1,14 +1,14 @@
 //! `disco stop` and `disco start`. The tasks of a stopped service are held on their nodes, so they keep their files and addresses.
 
 use super::declarations::no_service;
-use crate::logic::state::{State, apply::Outcome};
+use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
-        halt::Halt,
+        halt::ManualStop,
         service::single_of,
         service_record::{Rollout, ServiceRecord},
-        task::{Hold, TaskRecord, TaskState},
+        task::{TaskHold, TaskRecord, TaskState},
     },
 };
 
@@ -16,26 +16,26 @@ impl State {
     /// Changes all of these services, or none.
     pub(in crate::logic::state) fn with_services(
         &mut self,
-        project: &Project,
+        project: &ProjectName,
         names: &[String],
         change: fn(&mut State, &[String]),
-    ) -> Outcome {
+    ) -> CommandOutcome {
         let is_known = |name: &String| project.owns(name) && self.services.contains_key(name) && single_of(name).is_none();
         if let Some(name) = names.iter().find(|name| !is_known(name)) {
             return no_service(name);
         }
         change(self, names);
         self.advance_halts();
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     pub(in crate::logic::state) fn stop_services(&mut self, names: &[String]) {
         for name in names {
             let Some(service) = self.services.get_mut(name) else { continue };
             service.halt = match service.halt {
-                None => Some(Halt::Stopping),
-                Some(Halt::Starting) => Some(Halt::Stopped),
-                Some(Halt::Stopping | Halt::Stopped) => continue,
+                None => Some(ManualStop::Stopping),
+                Some(ManualStop::Starting) => Some(ManualStop::Stopped),
+                Some(ManualStop::Stopping | ManualStop::Stopped) => continue,
             };
             self.event("service.updated", name, "stopped");
         }
@@ -47,11 +47,11 @@ impl State {
         while let Some(name) = open.pop() {
             let Some(service) = self.services.get_mut(&name) else { continue };
             service.halt = match service.halt {
-                Some(Halt::Stopping) => None,
-                Some(Halt::Stopped) => Some(Halt::Starting),
-                None | Some(Halt::Starting) => continue,
+                Some(ManualStop::Stopping) => None,
+                Some(ManualStop::Stopped) => Some(ManualStop::Starting),
+                None | Some(ManualStop::Starting) => continue,
             };
-            open.extend(service.spec().awaited().filter(|other| Project::of(&name).owns(other)).map(str::to_owned));
+            open.extend(service.spec().awaited().filter(|other| ProjectName::of(&name).owns(other)).map(str::to_owned));
             self.event("service.updated", &name, "started");
         }
     }
@@ -65,8 +65,8 @@ impl State {
         let mut due = Vec::new();
         for name in &halted {
             match self.services[name].halt {
-                Some(Halt::Stopping) if !is_needed(name) => due.push((name, Some(Halt::Stopped))),
-                Some(Halt::Starting) if self.waits_to_start(&self.services[name]).is_none() => due.push((name, None)),
+                Some(ManualStop::Stopping) if !is_needed(name) => due.push((name, Some(ManualStop::Stopped))),
+                Some(ManualStop::Starting) if self.waits_to_start(&self.services[name]).is_none() => due.push((name, None)),
                 _ => {}
             }
         }
@@ -77,7 +77,7 @@ impl State {
 
     /// Why a service that was started is still stopped.
     pub(crate) fn waits_to_start(&self, service: &ServiceRecord) -> Option<String> {
-        service.halt.filter(|halt| *halt == Halt::Starting)?;
+        service.halt.filter(|halt| *halt == ManualStop::Starting)?;
         // A held task has started once, which is enough for an update.
         let is_held = |name: &&str| {
             service.roll == Rollout::Done && self.tasks_of(name).any(|task| task.seen.state == TaskState::Held && self.is_alive(task))
@@ -85,10 +85,10 @@ impl State {
         self.unreached(service).or_else(|| service.spec().awaited().find(is_held).map(|name| format!("it waits for {name} to start")))
     }
 
-    pub(super) fn hold_of(&self, task: &TaskRecord) -> Option<Hold> {
+    pub(super) fn hold_of(&self, task: &TaskRecord) -> Option<TaskHold> {
         match self.services.get(&task.service).and_then(|service| service.halt) {
-            Some(Halt::Stopped | Halt::Starting) => Some(Hold::Stop),
-            Some(Halt::Stopping) | None => self.hold(),
+            Some(ManualStop::Stopped | ManualStop::Starting) => Some(TaskHold::Stop),
+            Some(ManualStop::Stopping) | None => self.hold(),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A service keeps the image that its name referred to at the last `disco apply` or `disco service update`. If a user pushes a newer image
 //! under the same name, the managers keep the older one for as long as a service may need it.
 
-use crate::logic::state::{State, apply::Outcome, events::bounded};
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::{
         digest::Digest,
@@ -13,7 +13,7 @@ use disco_model::{
     cluster::node::{NodeRecord, NodeState},
     projects::{
         builds::{Architectures, BUILDER},
-        project::Project,
+        project::ProjectName,
     },
     services::{
         container::{ContainerSpec, Image, ImageVolumes},
@@ -35,10 +35,10 @@ impl State {
         digest: Digest,
         bytes: u64,
         architectures: Option<Architectures>,
-    ) -> Outcome {
+    ) -> CommandOutcome {
         let images_max = self.capacity().images;
         if name.len() > IMAGE_NAME_BYTES_MAX || name.chars().any(char::is_control) || full_name(&name) != name {
-            return Outcome::refused("invalid", format!("`{}` is no full name of an image", bounded(&name, NAME_BYTES_MAX)));
+            return CommandOutcome::refused("invalid", format!("`{}` is no full name of an image", bounded(&name, NAME_BYTES_MAX)));
         }
         let mut known = self.images.as_ref().and_then(|images| images.get(&name)?.architectures.clone()).unwrap_or_default();
         if !known.is_empty() {
@@ -52,21 +52,21 @@ impl State {
                 "there are {images_max} pushed images already, the most a cluster keeps; `disco image ls` shows those that no \
                  service uses, and `disco image rm` removes one"
             );
-            return Outcome::refused("limit", why);
+            return CommandOutcome::refused("limit", why);
         }
         let image = PushedImage { digest, bytes, pushed_ms: self.stamp_ms, architectures: (!known.is_empty()).then_some(known) };
         let before = images.insert(name.clone(), image);
         if before.is_none_or(|before| before.digest != digest) {
             self.event("image.pushed", &name, &digest.hex()[..12]);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(in crate::logic::state) fn image_remove(&mut self, name: &str) -> Outcome {
+    pub(in crate::logic::state) fn image_remove(&mut self, name: &str) -> CommandOutcome {
         let users = self.users_of_image(name);
         if !users.is_empty() {
             let why = format!("{} still uses the image `{name}`: remove it from cluster.js first", users.join(", "));
-            return Outcome::refused("in_use", why);
+            return CommandOutcome::refused("in_use", why);
         }
         let removed = self.images.as_mut().and_then(|images| images.remove(name));
         self.images.take_if(|images| images.is_empty());
@@ -74,7 +74,7 @@ impl State {
             self.forget_images_of_versions(|other| other == name);
             self.event("image.removed", name, "");
         }
-        Outcome::Existed(removed.is_some())
+        CommandOutcome::Existed(removed.is_some())
     }
 
     /// The services whose newest version or whose tasks use the pushed image with this full name.
@@ -92,20 +92,20 @@ impl State {
     }
 
     /// The name and digest of each image that a project's services currently use.
-    pub(crate) fn images_of_services(&self, project: &Project) -> impl Iterator<Item = (String, Digest)> {
+    pub(crate) fn images_of_services(&self, project: &ProjectName) -> impl Iterator<Item = (String, Digest)> {
         let own = self.services.values().filter(|service| project.owns(&service.name));
         let images = own.filter_map(|service| Some(&service.spec().container.as_ref()?.image));
         images.filter_map(|image| Some((image.name.clone(), image.digest?)))
     }
 
     /// See `KnownImages::ports`.
-    pub(crate) fn first_ports(&self, project: &Project) -> BTreeMap<String, Option<u16>> {
+    pub(crate) fn first_ports(&self, project: &ProjectName) -> BTreeMap<String, Option<u16>> {
         let own = self.services_of(project).filter(|service| service.spec().is_of_compose());
         own.map(|service| (project.short_name(&service.name).into_owned(), self.first_port(service.spec()))).collect()
     }
 
     /// See `KnownImages::volumes`.
-    pub(crate) fn volumes_of_images(&self, project: &Project) -> BTreeMap<String, (Digest, Vec<String>)> {
+    pub(crate) fn volumes_of_images(&self, project: &ProjectName) -> BTreeMap<String, (Digest, Vec<String>)> {
         let own = self.services.values().filter(|service| project.owns(&service.name));
         let known = |container: &ContainerSpec| match &container.image_volumes {
             Some(ImageVolumes::At(paths)) => Some((container.image.name.clone(), (container.image.digest?, paths.clone()))),

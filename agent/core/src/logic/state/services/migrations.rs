@@ -1,13 +1,13 @@
 //! `update.before` (`disco_model::services::migration`): which versions need a migration, and when it may begin.
 
-use crate::logic::state::{State, apply::Outcome};
+use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::{codec::fingerprint_of, limits::VERSIONS_KEPT},
     services::{
         migration::{Migration, migrated_by, migration_name},
         service::ServiceSpec,
         service_record::{Rollout, ServiceRecord},
-        task::{Exit, TaskSeen, TaskState},
+        task::{ProcessExit, TaskReport, TaskState},
     },
 };
 
@@ -62,19 +62,19 @@ impl State {
     }
 
     /// Adds the job, unless the service has changed meanwhile so that it must not begin.
-    pub(in crate::logic::state) fn begin_migration(&mut self, name: &str) -> Outcome {
+    pub(in crate::logic::state) fn begin_migration(&mut self, name: &str) -> CommandOutcome {
         let due = self.services.get(name).filter(|service| self.may_migrate(service));
         if let Some(spec) = due.and_then(|service| service.spec().for_migration()) {
             self.set_spec(migration_name(name), spec);
             self.services.entry(migration_name(name)).and_modify(|job| (job.replicas_by_hand, job.migration) = (Some(1), None));
             self.services.entry(name.to_owned()).and_modify(|service| service.migration = Some(Migration::Running));
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Lets the update go on if this report about a wanted task is the good end of its migration.
-    pub(super) fn note_migration(&mut self, job: &str, seen: &TaskSeen) {
-        let has_succeeded = seen.state == TaskState::Exited && seen.exit == Some(Exit::Code(0));
+    pub(super) fn note_migration(&mut self, job: &str, seen: &TaskReport) {
+        let has_succeeded = seen.state == TaskState::Exited && seen.exit == Some(ProcessExit::Code(0));
         if let Some(service) = migrated_by(job).and_then(|name| self.services.get_mut(name))
             && service.migration == Some(Migration::Running)
             && has_succeeded

@@ -3,21 +3,21 @@
 use super::declarations::no_service;
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome},
+    state::{State, apply::CommandOutcome},
 };
 use disco_model::services::{
     service::ServiceSpec,
-    task::{Removed, TaskRecord},
+    task::{RemovedTask, TaskRecord},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    pub(in crate::logic::state) fn service_remove(&mut self, name: &str) -> Outcome {
+    pub(in crate::logic::state) fn service_remove(&mut self, name: &str) -> CommandOutcome {
         if !self.services.contains_key(name) {
             return no_service(name);
         }
         self.remove_services(&[name.to_owned()]);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     pub(in crate::logic::state) fn remove_services(&mut self, names: &[String]) {
@@ -27,7 +27,9 @@ impl State {
             let outlives = self.tasks.values().filter(|task| dependents.contains(task.service.as_str()) && task.removed.is_none());
             let outlives: Vec<_> = outlives.map(|task| task.number).collect();
             for task in self.tasks_of(name).filter(|task| task.removed.is_none()) {
-                removed.extend(self.spec_of(task).map(|spec| (task.number, Removed { spec: resources(spec), outlives: outlives.clone() })));
+                removed.extend(
+                    self.spec_of(task).map(|spec| (task.number, RemovedTask { spec: resources(spec), outlives: outlives.clone() })),
+                );
             }
         }
         for name in names {

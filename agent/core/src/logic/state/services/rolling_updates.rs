@@ -2,7 +2,7 @@
 
 use crate::logic::state::State;
 use disco_model::{
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
         service::ServiceSpec,
         service_record::{Rollout, ServiceRecord},
@@ -31,7 +31,7 @@ impl State {
         }
         // With an earlier release, a service has run although its route led nowhere.
         let is_of_release =
-            self.script_of(&Project::of(&task.service)).and_then(|script| script.in_force()).is_some_and(|set| set.kind.is_none());
+            self.script_of(&ProjectName::of(&task.service)).and_then(|script| script.in_force()).is_some_and(|set| set.kind.is_none());
         match needed.is_empty() {
             true if is_of_release => None,
             true => Some(AwaitedPorts::Any(visited.into_iter().collect())),

@@ -3,35 +3,35 @@
 use super::declarations::no_service;
 use crate::logic::state::{
     State,
-    apply::Outcome,
-    projects::secrets::{SecretRecord, SetBy},
+    apply::CommandOutcome,
+    projects::secrets::{SecretOrigin, SecretRecord},
 };
 use disco_model::{
     projects::{
-        change::Run,
-        project::Project,
+        change::RunRequest,
+        project::ProjectName,
         secret::{SecretName, is_secret_name},
     },
-    refusal::Reason,
+    refusal::RefusalReason,
     services::service::{ServiceSpec, single_name, single_of},
 };
 
 impl State {
     /// With the declaration that the cluster has.
-    pub(in crate::logic::state) fn service_run(&mut self, index: u64, name: &str) -> Outcome {
+    pub(in crate::logic::state) fn service_run(&mut self, index: u64, name: &str) -> CommandOutcome {
         let Some(service) = self.services.get(name).filter(|_| single_of(name).is_none()) else { return no_service(name) };
         self.add_single(index, name, service.spec().for_single_task())
     }
 
     /// With the declaration of a plan. The service itself stays as it is, or absent.
-    pub(in crate::logic::state) fn run_as_planned(&mut self, project: &Project, index: u64, run: Run) -> Outcome {
-        let Run { service, spec, secrets, has_ports } = run;
+    pub(in crate::logic::state) fn run_as_planned(&mut self, project: &ProjectName, index: u64, run: RunRequest) -> CommandOutcome {
+        let RunRequest { service, spec, secrets, has_ports } = run;
         let sizes = self.secrets.iter().flatten().map(|(_, record)| record.sealed.len()).chain(secrets.values().map(|value| value.len()));
         if let Err(why) = self.check_service(project, &service, &spec).and_then(|()| self.check_secret_bytes(sizes.sum())) {
-            return Outcome::refused("invalid", why);
+            return CommandOutcome::refused("invalid", why);
         }
         if spec.builds_on.is_some() || secrets.keys().any(|name| !is_secret_name(name) || self.secret(project, name).is_some()) {
-            return Outcome::refused("invalid", "a run is no build, and replaces no secret".into());
+            return CommandOutcome::refused("invalid", "a run is no build, and replaces no secret".into());
         }
         if let Err(refused) = self.open_project(project) {
             return refused;
@@ -41,32 +41,32 @@ impl State {
             single.ports = spec.ports;
         }
         let outcome = self.add_single(index, &service, single);
-        for (name, sealed) in secrets.into_iter().filter(|_| outcome == Outcome::Done) {
-            let set_by = Some(SetBy::Run(single_name(&service, index)));
+        for (name, sealed) in secrets.into_iter().filter(|_| outcome == CommandOutcome::Done) {
+            let set_by = Some(SecretOrigin::Run(single_name(&service, index)));
             let record = SecretRecord { sealed: sealed.into(), changed_ms: self.stamp_ms, set_by, previous: None };
             self.store_secret(SecretName::new(project.clone(), &name), record);
         }
         outcome
     }
 
-    fn add_single(&mut self, index: u64, name: &str, spec: ServiceSpec) -> Outcome {
+    fn add_single(&mut self, index: u64, name: &str, spec: ServiceSpec) -> CommandOutcome {
         let max = self.capacity().services;
         if self.services.len() >= max {
-            return Outcome::because(Reason::TooManyServices { max });
+            return CommandOutcome::because(RefusalReason::TooManyServices { max });
         }
         if spec.is_external() {
-            return Outcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no tasks"));
+            return CommandOutcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no tasks"));
         }
         let single = single_name(name, index);
         self.set_spec(single.clone(), spec);
         self.services.entry(single).and_modify(|service| service.replicas_by_hand = Some(1));
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     pub(in crate::logic::state) fn drop_secrets_of_ended_runs(&mut self) {
         let Some(secrets) = &mut self.secrets else { return };
         let before = secrets.len();
-        secrets.retain(|_, record| !matches!(&record.set_by, Some(SetBy::Run(single)) if !self.services.contains_key(single)));
+        secrets.retain(|_, record| !matches!(&record.set_by, Some(SecretOrigin::Run(single)) if !self.services.contains_key(single)));
         self.secrets.take_if(|secrets| secrets.is_empty() && before > 0);
     }
 }

@@ -5,29 +5,35 @@
 //! themselves, because two releases may interpret a schedule differently.
 
 use super::declarations::no_service;
-use crate::logic::state::{SetBack, State, apply::Outcome};
+use crate::logic::state::{ClockSetBack, State, apply::CommandOutcome};
 use disco_model::{
     base::{ids::NodeId, units::utc},
     cluster::node::NodeState,
     services::{
-        schedule::Runs,
-        task::{TaskNumber, TaskSeen, TaskState},
+        schedule::ScheduledRuns,
+        task::{TaskNumber, TaskReport, TaskState},
     },
 };
 
 impl State {
     /// Handles the run that is due at `due_ms`: starts it on `node`, or skips it if `node` is `None`. Refuses the command unless `due_ms`
     /// is the stored time of the next run, so that no run starts twice.
-    pub(in crate::logic::state) fn service_due(&mut self, name: &str, due_ms: Option<u64>, next_ms: u64, node: Option<NodeId>) -> Outcome {
+    pub(in crate::logic::state) fn service_due(
+        &mut self,
+        name: &str,
+        due_ms: Option<u64>,
+        next_ms: u64,
+        node: Option<NodeId>,
+    ) -> CommandOutcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let known = service.runs.as_ref().and_then(|runs| runs.next_ms);
         if service.spec().schedule.is_none() || known != due_ms {
-            return Outcome::refused("stale", format!("service `{name}` runs at another time now"));
+            return CommandOutcome::refused("stale", format!("service `{name}` runs at another time now"));
         }
         let version = service.version;
         let begun = match (due_ms, node) {
             (Some(due_ms), Some(node)) => match self.task_place(name.to_owned(), version, node) {
-                Outcome::Done => Some((TaskNumber(self.last_task), due_ms)),
+                CommandOutcome::Done => Some((TaskNumber(self.last_task), due_ms)),
                 refused => return refused,
             },
             _ => None,
@@ -43,25 +49,25 @@ impl State {
             }
             (None, _) => {}
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Makes a run due at once, because a user asked for it.
-    pub(super) fn run_now(&mut self, name: &str) -> Outcome {
+    pub(super) fn run_now(&mut self, name: &str) -> CommandOutcome {
         let now = self.stamp_ms;
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         let overlaps = service.spec().schedule.as_ref().is_some_and(|schedule| schedule.overlap);
         let runs = service.runs.get_or_insert_default();
         if runs.going() > 0 && !overlaps {
-            return Outcome::refused("invalid", format!("service `{name}` runs already"));
+            return CommandOutcome::refused("invalid", format!("service `{name}` runs already"));
         }
         runs.next_ms = Some(now);
         self.event("service.updated", name, "a run begins now, because a person asked for it");
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// If the task belongs to a scheduled run and has ended, records the result of that run.
-    pub(super) fn run_ended(&mut self, service: &str, seen: &TaskSeen) {
+    pub(super) fn run_ended(&mut self, service: &str, seen: &TaskReport) {
         match seen.state {
             TaskState::Exited => self.end_run(service, seen.number, None),
             TaskState::Failed => self.end_run(service, seen.number, Some(&seen.error)),
@@ -87,10 +93,10 @@ impl State {
     }
 }
 
-impl SetBack {
+impl ClockSetBack {
     /// Clears the time of the next run, so that the leader computes it again. The stored time came from a wrong clock and may be far in the
     /// future. Keeping it would skip all runs until then.
-    pub(in crate::logic::state) fn correct_runs(self, runs: &mut Runs) {
+    pub(in crate::logic::state) fn correct_runs(self, runs: &mut ScheduledRuns) {
         runs.next_ms = None;
         runs.newest.iter_mut().filter_map(|run| run.ended.as_mut()).for_each(|end| self.correct(&mut end.at_ms));
     }

@@ -5,8 +5,8 @@ use disco_model::{
     base::ids::NodeId,
     services::{
         service::ServiceSpec,
-        sleep::Sleeper,
-        task::{TaskNumber, TaskRecord, TaskSeen, TaskState},
+        sleep::SleepableTask,
+        task::{TaskNumber, TaskRecord, TaskReport, TaskState},
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ impl State {
         task.seen.pid != 0 || self.spec_of(task).is_some_and(|spec| task.seen.is_asleep(spec))
     }
 
-    pub(in crate::logic::state) fn sleepers_of(&self, node: NodeId) -> BTreeMap<TaskNumber, Sleeper> {
+    pub(in crate::logic::state) fn sleepers_of(&self, node: NodeId) -> BTreeMap<TaskNumber, SleepableTask> {
         let sleeper = |task: &TaskRecord| {
             let spec = self.spec_of(task).filter(|spec| spec.sleep_ms.is_some())?;
             let (first, is_container) = (self.first_port(spec), spec.container.is_some());
@@ -31,7 +31,7 @@ impl State {
             // Services that need each other would wait for each other, and keep each other awake. Their calls wake them.
             let needs = self.needed_by(spec).filter(|(name, _)| !self.needs(name, &task.service));
             let needs = needs.filter_map(|(name, spec)| Some((name.to_owned(), spec.sleep_ms?))).collect();
-            Some((task.number, Sleeper { service: task.service.clone(), after_ms, needs, port, is_container }))
+            Some((task.number, SleepableTask { service: task.service.clone(), after_ms, needs, port, is_container }))
         };
         self.tasks.on(node).filter(|task| !task.seen.state.ended()).filter_map(sleeper).collect()
     }
@@ -54,7 +54,7 @@ impl State {
     }
 
     /// Adds the ports of the task's earlier runs to a report, so that callers still come while it sleeps or wakes.
-    pub(super) fn keep_ports_for_sleep(&self, seen: &mut TaskSeen) {
+    pub(super) fn keep_ports_for_sleep(&self, seen: &mut TaskReport) {
         let task = self.tasks.get(&seen.number).filter(|task| task.started && self.may_sleep(task) && !seen.state.ended());
         let Some(before) = task.map(|task| &task.seen) else { return };
         if seen.ports.is_empty() {

@@ -2,13 +2,13 @@
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
-        docker::Presence,
-        health::Milestone,
+        docker::ContainerPresence,
+        health::WaitCondition,
         service::{RestartPolicy, ServiceSpec, single_of},
         service_record::{Rollout, ServiceRecord},
-        task::{Exit, TaskRecord, TaskState},
+        task::{ProcessExit, TaskRecord, TaskState},
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ impl State {
         let is_updated = service.roll != Rollout::Done || service.spec().schedule.is_some();
         let is_updated = is_updated && single_of(&service.name).is_none() && self.allows(kinds::FAILED_UPDATES);
         let image = service.spec().container.as_ref().filter(|_| is_updated).map(|container| &container.image);
-        let project = Project::of(&service.name);
+        let project = ProjectName::of(&service.name);
         let migrating = || {
             image.into_iter().flat_map(|_| self.services.values()).filter(|other| other.migration.is_some() && project.owns(&other.name))
         };
@@ -62,27 +62,28 @@ impl State {
     /// The first milestone of another service that this one needs, and that is not reached.
     pub(super) fn unreached(&self, service: &ServiceRecord) -> Option<String> {
         let after = service.spec().after.iter().flatten().map(|(name, milestone)| (name.as_str(), *milestone));
-        let owner = service.spec().network_owner().filter(|_| single_of(&service.name).is_none()).map(|owner| (owner, Milestone::Started));
+        let owner =
+            service.spec().network_owner().filter(|_| single_of(&service.name).is_none()).map(|owner| (owner, WaitCondition::Started));
         // A task gets NAME_PORT only at its start.
-        let sought = service.spec().linked().filter(|name| self.is_container_sought(name)).map(|name| (name, Milestone::Started));
+        let sought = service.spec().linked().filter(|name| self.is_container_sought(name)).map(|name| (name, WaitCondition::Started));
         let (name, milestone) = after.chain(owner).chain(sought).find(|(name, milestone)| !self.has_reached(name, *milestone))?;
-        let name = Project::of(&service.name).short_name(name).into_owned();
+        let name = ProjectName::of(&service.name).short_name(name).into_owned();
         Some(match milestone {
-            Milestone::Started => format!("it waits for {name} to start"),
-            Milestone::Healthy => format!("it waits for {name} to be healthy"),
-            Milestone::Done => format!("it waits for {name} to end with exit code 0"),
-            Milestone::HealthyOrFailed => format!("it waits for {name} to be healthy, or to fail"),
-            Milestone::DoneOrFailed => format!("it waits for {name} to end"),
+            WaitCondition::Started => format!("it waits for {name} to start"),
+            WaitCondition::Healthy => format!("it waits for {name} to be healthy"),
+            WaitCondition::Done => format!("it waits for {name} to end with exit code 0"),
+            WaitCondition::HealthyOrFailed => format!("it waits for {name} to be healthy, or to fail"),
+            WaitCondition::DoneOrFailed => format!("it waits for {name} to end"),
         })
     }
 
     /// Whether the service has reached the milestone. Only tasks of the newest version are considered, because tasks from before an update
     /// may lack what the waiting service needs.
-    fn has_reached(&self, name: &str, milestone: Milestone) -> bool {
+    fn has_reached(&self, name: &str, milestone: WaitCondition) -> bool {
         let Some(service) = self.services.get(name) else { return false };
         if service.spec().docker.is_some() {
-            return milestone != Milestone::Done
-                && self.docker_container(service.spec()).is_some_and(|(_, seen)| seen.presence == Presence::Running);
+            return milestone != WaitCondition::Done
+                && self.docker_container(service.spec()).is_some_and(|(_, seen)| seen.presence == ContainerPresence::Running);
         }
         // An external service is only an address outside the cluster. Its state is unknown, so do not wait for it.
         if service.spec().external.is_some() {
@@ -100,10 +101,11 @@ impl State {
             _ if milestone.accepts_failure() && (matches!(service.roll, Rollout::Stopped(_)) || self.tasks_of(name).any(has_failed)) => {
                 true
             }
-            Milestone::Started => tasks.any(|task| task.started || task.seen.pid != 0 || task.is_healthy(node(task))),
-            Milestone::Healthy | Milestone::HealthyOrFailed => tasks.any(|task| task.takes_connections(node(task))),
-            Milestone::Done | Milestone::DoneOrFailed => {
-                let done = tasks.filter(|task| task.seen.state == TaskState::Exited && task.seen.exit == Some(Exit::Code(0))).count();
+            WaitCondition::Started => tasks.any(|task| task.started || task.seen.pid != 0 || task.is_healthy(node(task))),
+            WaitCondition::Healthy | WaitCondition::HealthyOrFailed => tasks.any(|task| task.takes_connections(node(task))),
+            WaitCondition::Done | WaitCondition::DoneOrFailed => {
+                let done =
+                    tasks.filter(|task| task.seen.state == TaskState::Exited && task.seen.exit == Some(ProcessExit::Code(0))).count();
                 done >= self.desired(service).max(1) as usize
             }
         }
@@ -114,7 +116,7 @@ impl State {
     /// # Errors
     /// A service waits for a service that does not exist, waits for a never-ending service to finish, or waits for itself (directly or
     /// through other services).
-    pub(crate) fn check_after(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+    pub(crate) fn check_after(&self, project: &ProjectName, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name));
         let others = others.map(|service| (service.name.as_str(), service.spec()));
         let all: BTreeMap<&str, &ServiceSpec> = services.iter().map(|(name, spec)| (name.as_str(), spec)).chain(others).collect();
@@ -124,7 +126,7 @@ impl State {
                 let Some(awaited) = all.get(other.as_str()) else {
                     return Err(format!("service `{}`: `after` names `{}`, which is no service", short(name), short(other)));
                 };
-                if *milestone == Milestone::Done && awaited.restart.policy == RestartPolicy::Always {
+                if *milestone == WaitCondition::Done && awaited.restart.policy == RestartPolicy::Always {
                     let (name, other) = (short(name), short(other));
                     return Err(format!(
                         "service `{name}`: `after.{other}` cannot be \"done\": {other} never ends, because its `restart` is \"always\""

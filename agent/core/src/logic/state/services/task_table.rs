@@ -89,7 +89,7 @@ impl<'b, C> Decode<'b, C> for TaskTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::services::task::TaskSeen;
+    use disco_model::services::task::TaskReport;
 
     fn task(number: u64) -> TaskRecord {
         TaskRecord {
@@ -98,7 +98,7 @@ mod tests {
             version: 1,
             node: NodeId(number % 5),
             wanted: true,
-            seen: TaskSeen::pending(TaskNumber(number)),
+            seen: TaskReport::pending(TaskNumber(number)),
             placed_ms: 0,
             started: false,
             hands_over: None,

@@ -2,7 +2,7 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome},
+    state::{State, apply::CommandOutcome},
 };
 use disco_model::{
     base::{
@@ -12,9 +12,9 @@ use disco_model::{
     cluster::settings::BelowMin,
     services::{
         migration::awaits_program,
-        service::{Reserve, ServiceSpec},
+        service::{Reservation, ServiceSpec},
         service_record::Rollout,
-        task::{Exit, HandOver, HeldFiles, Hold, NextImage, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
+        task::{HandOver, HeldFiles, NextImage, ProcessExit, TaskHold, TaskNumber, TaskOrder, TaskRecord, TaskReport, TaskState},
     },
 };
 
@@ -82,7 +82,7 @@ impl State {
         // create it here at any moment.
         let is_shared = |name| self.users_of_volume(name).any(|user| user != service.name);
         let stays_here = next.data().any(|name| self.volume(name).map_or_else(|| is_shared(name), |volume| volume.node == task.node));
-        let needs_room = next.reserved() != Reserve::default() || next.has_public_port();
+        let needs_room = next.reserved() != Reservation::default() || next.has_public_port();
         let runs = service.specs.get(&task.version)?;
         let is_here = image(runs).as_ref() == Some(&new);
         let needs_newer_runner = (next.needs_newer_runner() || task.hands_over == Some(HandOver::Volumes)) && !runs.needs_newer_runner();
@@ -98,19 +98,19 @@ impl State {
     }
 
     /// Whether tasks must stop or pause because too few nodes are alive; `None` if they may run normally.
-    pub fn hold(&self) -> Option<Hold> {
+    pub fn hold(&self) -> Option<TaskHold> {
         match self.settings.below_min {
-            BelowMin::Stop if self.has_too_few_nodes => Some(Hold::Stop),
-            BelowMin::Pause if self.has_too_few_nodes => Some(Hold::Pause),
+            BelowMin::Stop if self.has_too_few_nodes => Some(TaskHold::Stop),
+            BelowMin::Pause if self.has_too_few_nodes => Some(TaskHold::Pause),
             _ => None,
         }
     }
 
     /// Filters a node's task reports down to those that differ from what the state has recorded.
-    pub fn news_of(&self, node: NodeId, seen: &[TaskSeen]) -> Vec<TaskSeen> {
-        let is_new = |seen: &TaskSeen| self.tasks.get(&seen.number).is_some_and(|t| t.node == node && t.seen != *seen);
+    pub fn news_of(&self, node: NodeId, seen: &[TaskReport]) -> Vec<TaskReport> {
+        let is_new = |seen: &TaskReport| self.tasks.get(&seen.number).is_some_and(|t| t.node == node && t.seen != *seen);
         let news = seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new);
-        news.map(|seen| TaskSeen { attachment: seen.attachment.filter(|_| self.takes_reports_of(kinds::NETWORK)), ..seen }).collect()
+        news.map(|seen| TaskReport { attachment: seen.attachment.filter(|_| self.takes_reports_of(kinds::NETWORK)), ..seen }).collect()
     }
 
     /// A report of a newer kind would not enter the log before the end of an upgrade, or while a member has missed one.
@@ -120,7 +120,7 @@ impl State {
 
     /// Trims a node's task report to the part that the state stores. A node could send any amount of data, so only what the service needs
     /// is kept.
-    fn as_kept(&self, mut seen: TaskSeen) -> TaskSeen {
+    fn as_kept(&self, mut seen: TaskReport) -> TaskReport {
         let task = self.tasks.get(&seen.number);
         let spec = task.and_then(|task| self.services.get(&task.service)?.specs.get(&task.version));
         self.keep_ports_for_sleep(&mut seen);
@@ -146,32 +146,34 @@ impl State {
         seen
     }
 
-    pub(in crate::logic::state) fn task_place(&mut self, name: String, version: u64, node: NodeId) -> Outcome {
+    pub(in crate::logic::state) fn task_place(&mut self, name: String, version: u64, node: NodeId) -> CommandOutcome {
         let tasks_max = self.capacity().tasks;
         let Some(service) = self.services.get(&name) else {
-            return Outcome::refused("not_found", format!("no service `{name}`"));
+            return CommandOutcome::refused("not_found", format!("no service `{name}`"));
         };
         // While an update is stopped or is waiting for another service, missing copies are started with the version from before the update.
         let rests = matches!(service.roll, Rollout::Stopped(_)) || self.is_held_back(service);
         let kept = rests && service.specs.contains_key(&version);
         if version != service.version && !kept {
-            return Outcome::refused("stale", format!("service `{name}` is at version {}", service.version));
+            return CommandOutcome::refused("stale", format!("service `{name}` is at version {}", service.version));
         }
         match self.nodes.get(&node) {
-            None => return Outcome::refused("not_found", format!("no node {node}")),
-            Some(record) if !self.takes_tasks(record) => return Outcome::refused("stale", format!("node {} takes no tasks", record.name)),
+            None => return CommandOutcome::refused("not_found", format!("no node {node}")),
+            Some(record) if !self.takes_tasks(record) => {
+                return CommandOutcome::refused("stale", format!("node {} takes no tasks", record.name));
+            }
             Some(_) => {}
         }
         if self.tasks.len() >= tasks_max || self.tasks.on(node).count() >= TASKS_PER_NODE_MAX {
-            return Outcome::refused("limit", format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}"));
+            return CommandOutcome::refused("limit", format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}"));
         }
         let spec = &service.specs[&version];
         if let Some(why) = self.lacks_address(&name, spec) {
-            return Outcome::refused("limit", why);
+            return CommandOutcome::refused("limit", why);
         }
         let joins = spec.network_owner().and_then(|owner| self.task_to_join(&name, owner, node));
         if let (Some(owner), None) = (spec.network_owner(), joins) {
-            return Outcome::refused("stale", format!("service `{owner}` does not run on node {node}"));
+            return CommandOutcome::refused("stale", format!("service `{owner}` does not run on node {node}"));
         }
         let merges = service.specs.get(&version).and_then(|spec| self.merges_into(spec).next()).map(|_| true);
         if let Some(spec) = service.specs.get(&version).cloned()
@@ -181,7 +183,7 @@ impl State {
         }
         self.last_task += 1;
         let number = TaskNumber(self.last_task);
-        let seen = TaskSeen::pending(number);
+        let seen = TaskReport::pending(number);
         let (follows, host) = self.inherit(&name, node);
         let (placed_ms, hands_over, removed) = (self.stamp_ms, None, None);
         let record = TaskRecord {
@@ -203,16 +205,16 @@ impl State {
         };
         self.tasks.insert(record);
         self.give_address(number);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(in crate::logic::state) fn task_stop(&mut self, number: TaskNumber) -> Outcome {
+    pub(in crate::logic::state) fn task_stop(&mut self, number: TaskNumber) -> CommandOutcome {
         let Some(service) = self.tasks.get(&number).map(|task| task.service.clone()) else {
-            return Outcome::refused("not_found", format!("no task {}", number.0));
+            return CommandOutcome::refused("not_found", format!("no task {}", number.0));
         };
         self.give_up_task(number);
         self.update_health_of(Some(&service));
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     pub(in crate::logic::state) fn give_up_task(&mut self, number: TaskNumber) {
@@ -222,13 +224,13 @@ impl State {
         self.give_up_run(&service, number, node);
     }
 
-    pub(in crate::logic::state) fn task_forget(&mut self, number: TaskNumber) -> Outcome {
+    pub(in crate::logic::state) fn task_forget(&mut self, number: TaskNumber) -> CommandOutcome {
         let Some(task) = self.tasks.get(&number) else {
-            return Outcome::refused("not_found", format!("no task {}", number.0));
+            return CommandOutcome::refused("not_found", format!("no task {}", number.0));
         };
         let gone = !self.nodes.contains_key(&task.node);
         if !gone && (task.wanted || !task.seen.state.ended()) {
-            return Outcome::refused("stale", format!("task {} has not ended", number.0));
+            return CommandOutcome::refused("stale", format!("task {} has not ended", number.0));
         }
         let (service, node) = (task.service.clone(), task.node);
         if self.allows(kinds::HOST_PATHS) {
@@ -241,11 +243,11 @@ impl State {
         self.tasks.remove(number);
         self.drop_unused_specs(&service);
         self.update_health_of(Some(&service));
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// A node may report about its own tasks only; reports about other tasks are ignored.
-    pub(in crate::logic::state) fn task_seen(&mut self, node: NodeId, tasks: Vec<TaskSeen>) -> Outcome {
+    pub(in crate::logic::state) fn task_seen(&mut self, node: NodeId, tasks: Vec<TaskReport>) -> CommandOutcome {
         for seen in tasks.into_iter().take(TASKS_PER_NODE_MAX) {
             let seen = self.as_kept(seen);
             let Some(task) = self.tasks.get_mut(&seen.number).filter(|t| t.node == node) else { continue };
@@ -273,7 +275,7 @@ impl State {
             // A build that cannot start is removed at once, so only the event keeps the reason.
             if ended || (is_build && before.state == TaskState::Pending && now.state == TaskState::Failed) {
                 // A build's task that has done its work is killed.
-                let has_failed = is_build && !matches!(now.exit, Some(Exit::Signal(_)));
+                let has_failed = is_build && !matches!(now.exit, Some(ProcessExit::Signal(_)));
                 let how = if awaits_program(&service) && !has_failed { "its program has ended".into() } else { how_it_ended(&now, wanted) };
                 self.event("task.exited", &subject, &format!("on {on}: {how}"));
             }
@@ -282,20 +284,20 @@ impl State {
             }
         }
         self.update_service_health();
-        Outcome::Done
+        CommandOutcome::Done
     }
 }
 
-fn has_ended(before: &TaskSeen, now: &TaskSeen) -> bool {
+fn has_ended(before: &TaskReport, now: &TaskReport) -> bool {
     now.restarts > before.restarts || (now.state.ended() && !before.state.ended() && before.state != TaskState::Pending)
 }
 
-fn how_it_ended(seen: &TaskSeen, wanted: bool) -> String {
+fn how_it_ended(seen: &TaskReport, wanted: bool) -> String {
     match seen.exit {
         _ if !wanted => "stopped".into(),
         _ if !seen.error.is_empty() => seen.error.clone(),
-        Some(Exit::Code(code)) => format!("exit code {code}"),
-        Some(Exit::Signal(signal)) => format!("signal {signal}"),
-        Some(Exit::Unknown) | None => "ended".into(),
+        Some(ProcessExit::Code(code)) => format!("exit code {code}"),
+        Some(ProcessExit::Signal(signal)) => format!("signal {signal}"),
+        Some(ProcessExit::Unknown) | None => "ended".into(),
     }
 }

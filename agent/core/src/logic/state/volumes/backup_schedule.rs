@@ -4,17 +4,17 @@
 //! The order matters because a database often refers to files that another service stores. If the database is copied first, every file that
 //! it refers to is also in the later copy of the files, unless the file was deleted in between.
 
-use crate::logic::state::{State, apply::Outcome};
+use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::{ids::NodeId, limits::ZONE_BYTES_MAX},
     command::Command,
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
-        schedule::{Zone, compat},
+        schedule::{ZoneRules, compat},
         service::ServiceSpec,
     },
     volumes::{
-        backup_options::{Backup, Backups},
+        backup_options::{BackupOptions, VolumeBackupOptions},
         volume::{VolumeChange, VolumeRecord},
     },
 };
@@ -26,17 +26,17 @@ const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariad
 
 impl State {
     /// The backup options of the volume's project.
-    pub(crate) fn backups_of(&self, volume: &str) -> Option<&Backups> {
+    pub(crate) fn backups_of(&self, volume: &str) -> Option<&BackupOptions> {
         self.script_of(&self.project_of_volume(volume))?.backups.as_deref()
     }
 
     /// A folder of a node belongs to the project of its service. Another project must not say where its files go.
-    pub(super) fn project_of_volume(&self, volume: &str) -> Project {
-        Project::of(volume.starts_with('/').then(|| self.users_of_volume(volume).next()).flatten().unwrap_or(volume))
+    pub(super) fn project_of_volume(&self, volume: &str) -> ProjectName {
+        ProjectName::of(volume.starts_with('/').then(|| self.users_of_volume(volume).next()).flatten().unwrap_or(volume))
     }
 
-    pub fn backup_of(&self, volume: &str) -> &Backup {
-        self.backups_of(volume).map_or(Backup::usual(volume), |backups| backups.of(volume))
+    pub fn backup_of(&self, volume: &str) -> &VolumeBackupOptions {
+        self.backups_of(volume).map_or(VolumeBackupOptions::usual(volume), |backups| backups.of(volume))
     }
 
     /// This volume and the volumes that are copied together with it, in the order of copying. These are the project's volumes whose
@@ -82,8 +82,8 @@ impl State {
         self.volumes.as_ref()?.zones.get(&node).map(String::as_str)
     }
 
-    pub fn zone_of(&self, node: NodeId) -> Zone {
-        self.zone_rule(node).and_then(|rule| Zone::parse(rule).ok()).unwrap_or(Zone::UTC)
+    pub fn zone_of(&self, node: NodeId) -> ZoneRules {
+        self.zone_rule(node).and_then(|rule| ZoneRules::parse(rule).ok()).unwrap_or(ZoneRules::UTC)
     }
 
     /// The command that records a node's reported time zone. `None` if the state already has this zone or does not need it.
@@ -93,14 +93,14 @@ impl State {
         (is_news && self.nodes.contains_key(&node)).then(|| Command::Volume(VolumeChange::Zone { node, rule: rule.to_owned() }))
     }
 
-    pub(super) fn zone_set(&mut self, node: NodeId, rule: String) -> Outcome {
+    pub(super) fn zone_set(&mut self, node: NodeId, rule: String) -> CommandOutcome {
         if !self.nodes.contains_key(&node) || !is_rule(&rule) {
-            return Outcome::refused("invalid", format!("node {node} cannot have this time zone"));
+            return CommandOutcome::refused("invalid", format!("node {node} cannot have this time zone"));
         }
         let zones = &mut self.volumes.get_or_insert_default().zones;
         zones.insert(node, rule);
         zones.retain(|_, rule| !rule.is_empty());
-        Outcome::Done
+        CommandOutcome::Done
     }
 }
 

@@ -7,7 +7,7 @@ use crate::logic::{kinds, state::State};
 use disco_model::{
     services::{
         service::ServiceSpec,
-        task::{Exit, TaskNumber, TaskRecord},
+        task::{ProcessExit, TaskNumber, TaskRecord},
     },
     volumes::volume::VolumeRecord,
 };
@@ -72,5 +72,5 @@ impl State {
 
 /// A node fills a task's volumes before it reports the task's process. A short job may end before that report is sent.
 fn may_have_written(task: &TaskRecord) -> bool {
-    task.started || task.seen.pid != 0 || task.seen.exit == Some(Exit::Code(0))
+    task.started || task.seen.pid != 0 || task.seen.exit == Some(ProcessExit::Code(0))
 }

@@ -6,7 +6,7 @@
 use super::retention::ask_for_pruning;
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded},
+    state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
     base::{
@@ -16,10 +16,10 @@ use disco_model::{
     },
     cluster::node::NodeRecord,
     machines::node_image::is_volunteer,
-    refusal::Reason,
+    refusal::RefusalReason,
     volumes::{
-        backup_options::Backups,
-        copies::{CopyRecord, EarlierCopy, Keeper, Repository},
+        backup_options::BackupOptions,
+        copies::{CopyRecord, EarlierCopy, Repository, RepositoryLocation},
         volume::VolumeRecord,
     },
 };
@@ -59,28 +59,28 @@ impl State {
 
     /// Records that this volume, and the volumes of linked services, are due to be copied. The leader then tells the volumes' nodes to make
     /// the copies.
-    pub(super) fn volume_copy(&mut self, name: &str, node: Option<NodeId>, is_planned: bool) -> Outcome {
+    pub(super) fn volume_copy(&mut self, name: &str, node: Option<NodeId>, is_planned: bool) -> CommandOutcome {
         let repositories_max = self.capacity().repositories;
         let short = bounded(name, NAME_BYTES_MAX);
         if name.starts_with('/') && !self.allows(kinds::HISTORY) {
-            return Outcome::refused("invalid", format!("{short} is a folder of a node: the cluster copies only volumes"));
+            return CommandOutcome::refused("invalid", format!("{short} is a folder of a node: the cluster copies only volumes"));
         }
         let Some(volume) = self.volume(name).cloned() else {
-            return Outcome::because(Reason::NoVolume { volume: short.to_owned() });
+            return CommandOutcome::because(RefusalReason::NoVolume { volume: short.to_owned() });
         };
         let keeper = match node {
             Some(node) if node == volume.node => {
-                return Outcome::refused("invalid", format!("volume {short} itself is on this node: a copy must be on another one"));
+                return CommandOutcome::refused("invalid", format!("volume {short} itself is on this node: a copy must be on another one"));
             }
-            Some(node) if self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) => Keeper::Node(node),
-            Some(node) => return Outcome::refused("stale", format!("node {node} is not ready")),
+            Some(node) if self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) => RepositoryLocation::Node(node),
+            Some(node) => return CommandOutcome::refused("stale", format!("node {node} is not ready")),
             None => match self.keeper_for(name, &volume) {
                 Some(keeper) => keeper,
-                None => return Outcome::refused("no_place", format!("no other node is ready to get a copy of volume {short}")),
+                None => return CommandOutcome::refused("no_place", format!("no other node is ready to get a copy of volume {short}")),
             },
         };
         if !self.has_repository_for(&volume, &keeper) {
-            return Outcome::refused("limit", format!("there are copies in {repositories_max} places, the most a cluster keeps"));
+            return CommandOutcome::refused("limit", format!("there are copies in {repositories_max} places, the most a cluster keeps"));
         }
         let linked = self.copied_with(name);
         let first = linked.first().map_or(volume.number, |(_, first)| first.number);
@@ -92,11 +92,11 @@ impl State {
                 self.make_due(other, record, keeper, true, (first, place));
             }
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Returns the repository at this keeper that still accepts new copies of the volume.
-    pub(super) fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
+    pub(super) fn open_repository(&self, volume: &VolumeRecord, keeper: &RepositoryLocation) -> Option<u64> {
         // Without pruning, only a new repository lets old copies go.
         let is_young =
             |copies: &Repository| self.allows(kinds::PRUNING) || self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
@@ -110,12 +110,12 @@ impl State {
     }
 
     /// Whether the keeper has a repository for the next copy, or the limit allows creating one.
-    pub(crate) fn has_repository_for(&self, volume: &VolumeRecord, keeper: &Keeper) -> bool {
+    pub(crate) fn has_repository_for(&self, volume: &VolumeRecord, keeper: &RepositoryLocation) -> bool {
         let repositories_max = self.capacity().repositories;
         self.open_repository(volume, keeper).is_some() || self.repositories().count() < repositories_max
     }
 
-    fn make_due(&mut self, name: &str, volume: &VolumeRecord, keeper: Keeper, is_planned: bool, turn: (u64, u32)) {
+    fn make_due(&mut self, name: &str, volume: &VolumeRecord, keeper: RepositoryLocation, is_planned: bool, turn: (u64, u32)) {
         let (now, known) = (self.stamp_ms, self.open_repository(volume, &keeper));
         let failures = self.last_tried(volume).map_or(0, |last| last.failures);
         let new = self.new_repository(name, volume.number, keeper);
@@ -135,7 +135,7 @@ impl State {
         copies.problem.clear();
     }
 
-    fn new_repository(&self, name: &str, volume: u64, keeper: Keeper) -> Repository {
+    fn new_repository(&self, name: &str, volume: u64, keeper: RepositoryLocation) -> Repository {
         let first_name = match self.current_copy(volume).and_then(|(number, _)| self.repository(number)) {
             // A path names no project, and has characters that do not fit into the name of an object.
             _ if name.starts_with('/') => self.project_of_volume(name).full_name(&format!("folder.{:x}", fingerprint(name.as_bytes()))),
@@ -158,7 +158,7 @@ impl State {
     /// Where the next copy goes. If the project has a bucket, the copy goes there. Otherwise it goes to the same node as last time, because
     /// then only changes are copied. If that node is full, it goes to the next node. The first copy goes to the node with the fewest
     /// repositories.
-    pub(crate) fn keeper_for(&self, name: &str, volume: &VolumeRecord) -> Option<Keeper> {
+    pub(crate) fn keeper_for(&self, name: &str, volume: &VolumeRecord) -> Option<RepositoryLocation> {
         self.keeper_with(self.backups_of(name), volume)
     }
 
@@ -169,9 +169,9 @@ impl State {
     }
 
     /// Like `keeper_for`, with these options in force.
-    pub(super) fn keeper_with(&self, options: Option<&Backups>, volume: &VolumeRecord) -> Option<Keeper> {
+    pub(super) fn keeper_with(&self, options: Option<&BackupOptions>, volume: &VolumeRecord) -> Option<RepositoryLocation> {
         if let Some(bucket) = options.and_then(|backups| backups.bucket.clone()) {
-            return Some(Keeper::Bucket(Box::new(bucket)));
+            return Some(RepositoryLocation::Bucket(Box::new(bucket)));
         }
         let nodes = || self.nodes.values().filter(|node| node.id != volume.node && self.takes_copies(node)).map(|node| node.id);
         let known = self.copies_elsewhere(volume).filter(|copies| nodes().any(|node| copies.node() == Some(node)));
@@ -181,18 +181,18 @@ impl State {
             Some(last) => last.node(),
             None => nodes().min_by_key(count),
         };
-        node.map(Keeper::Node)
+        node.map(RepositoryLocation::Node)
     }
 
-    pub(super) fn volume_copied(&mut self, number: u64, copy: CopyRecord) -> Outcome {
+    pub(super) fn volume_copied(&mut self, number: u64, copy: CopyRecord) -> CommandOutcome {
         let (now, has_history) = (self.stamp_ms, self.allows(kinds::HISTORY));
         // A restore may have found damage while this copy was being made.
         let sound = self.repository(number).filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
-        let Some(volume) = sound.map(|repository| repository.volume) else { return Outcome::Done };
+        let Some(volume) = sound.map(|repository| repository.volume) else { return CommandOutcome::Done };
         if has_history {
             self.hold_if_shrunk(volume, &copy);
         }
-        let Some(repository) = self.change_repository(number) else { return Outcome::Done };
+        let Some(repository) = self.change_repository(number) else { return CommandOutcome::Done };
         if let Some(until_ms) = copy.facts.and_then(|facts| facts.read_until_ms) {
             repository.read_until_ms = Some(until_ms);
             repository.proved_ms = repository.proved_ms.map(|proved| proved.max(until_ms.saturating_sub(COPIES_READ_WITHIN_MS)));
@@ -214,11 +214,11 @@ impl State {
         } else {
             self.end_third_repository(volume, number);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Records that a copy, or the restore into the new volume `volume`, has found damage. A copy that is due goes into a new repository.
-    pub(super) fn copies_damaged(&mut self, number: u64, volume: Option<u64>, why: String, is_filled: bool) -> Outcome {
+    pub(super) fn copies_damaged(&mut self, number: u64, volume: Option<u64>, why: String, is_filled: bool) -> CommandOutcome {
         let now = self.stamp_ms;
         let Some(copies) = self.change_repository(number) else { return self.volume_copy_failed(number, volume, why, false) };
         let before = copies.clone();
@@ -240,12 +240,12 @@ impl State {
         {
             self.make_due(&name, &of, before.keeper, before.is_planned, before.turn);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Records that a copy or a restore failed. For a restore, `volume` is the number of the incomplete new volume, whose data is then
     /// deleted.
-    pub(super) fn volume_copy_failed(&mut self, number: u64, volume: Option<u64>, why: String, is_full: bool) -> Outcome {
+    pub(super) fn volume_copy_failed(&mut self, number: u64, volume: Option<u64>, why: String, is_full: bool) -> CommandOutcome {
         let (now, prunes) = (self.stamp_ms, self.allows(kinds::PRUNING));
         let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
         let unfilled = volume.and_then(|volume| self.volumes.as_mut()?.given_up.get_mut(&volume)).filter(|new| new.copy.is_some());
@@ -267,7 +267,7 @@ impl State {
         }
         let event = if volume.is_some() { "volume.not_restored" } else { "volume.not_copied" };
         self.event(event, &name.unwrap_or_default(), &why);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// The volumes on lost nodes whose newest copy is stored on `node`.

@@ -5,16 +5,16 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded},
+    state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
     base::{
         ids::NodeId,
         limits::{COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX, NAME_BYTES_MAX, REPOSITORIES_PER_VOLUME_MAX},
     },
-    refusal::Reason,
+    refusal::RefusalReason,
     volumes::{
-        backup_options::Backups,
+        backup_options::BackupOptions,
         copies::{CopyRecord, EarlierCopy, Repository},
     },
 };
@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 impl State {
     /// `keep`.
     pub(crate) fn kept_ms(&self, volume: &str) -> u64 {
-        self.backups_of(volume).map_or(COPIES_KEPT_MS, Backups::kept_ms)
+        self.backups_of(volume).map_or(COPIES_KEPT_MS, BackupOptions::kept_ms)
     }
 
     /// The repositories whose name no volume has. Their `keep` counts from `changed_ms`.
@@ -89,11 +89,13 @@ impl State {
         }
     }
 
-    pub(super) fn accept_loss(&mut self, name: &str) -> Outcome {
-        let Some(volume) = self.volume(name) else { return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) }) };
+    pub(super) fn accept_loss(&mut self, name: &str) -> CommandOutcome {
+        let Some(volume) = self.volume(name) else {
+            return CommandOutcome::because(RefusalReason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+        };
         self.release_copies(volume.number);
         self.forget_dropped_writes(|volume, _| volume == name);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     fn release_copies(&mut self, volume: u64) {
@@ -130,27 +132,27 @@ impl State {
     }
 
     /// Deletes a repository because a person asks (`early`), or because it was left `keep` ago.
-    pub(super) fn delete_repository(&mut self, number: u64, early: bool) -> Outcome {
+    pub(super) fn delete_repository(&mut self, number: u64, early: bool) -> CommandOutcome {
         let is_due = |copies: &Repository| self.stamp_ms >= copies.changed_ms.saturating_add(self.kept_ms(&copies.name));
         if self.is_read(number) || self.repository(number).is_some_and(|copies| copies.newest.is_none()) {
-            return Outcome::refused("in_use", "a copy, a restore or a move is using this repository".into());
+            return CommandOutcome::refused("in_use", "a copy, a restore or a move is using this repository".into());
         }
         if !early && !self.left_repositories().any(|(left, copies)| left == number && is_due(copies)) {
-            return Outcome::refused("stale", "these copies must stay for some more time".into());
+            return CommandOutcome::refused("stale", "these copies must stay for some more time".into());
         }
         self.end_repository(number, if early { "a person has asked for it" } else { "the volume was removed, and `keep` is over" });
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// See `VolumeChange::Waited`.
-    pub(super) fn waited(&mut self, ms: u64) -> Outcome {
+    pub(super) fn waited(&mut self, ms: u64) -> CommandOutcome {
         let left: Vec<u64> = self.left_repositories().map(|(number, _)| number).collect();
-        let Some(volumes) = &mut self.volumes else { return Outcome::Done };
+        let Some(volumes) = &mut self.volumes else { return CommandOutcome::Done };
         let copies = volumes.repositories.iter_mut().filter(|(number, _)| left.contains(number)).map(|(_, copies)| &mut copies.waited_ms);
         for waited_ms in copies.chain(volumes.given_up.values_mut().map(|volume| &mut volume.waited_ms)) {
             *waited_ms = Some(waited_ms.unwrap_or(0).saturating_add(ms));
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Called before the repositories of a removed node are forgotten.

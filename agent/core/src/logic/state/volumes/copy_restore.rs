@@ -2,35 +2,42 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded},
+    state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX},
     volumes::{
         copies::{CopySource, LATEST},
-        volume::GivenUpVolume,
+        volume::TrashedVolume,
     },
 };
 
 impl State {
     /// Prepares a new volume that is restored from this repository. The volume is filled from the copy that was made at `at_ms`, or by
     /// default the newest copy.
-    pub(super) fn volume_from_copy(&mut self, name: String, node: NodeId, repository: u64, import: u64, at_ms: Option<u64>) -> Outcome {
+    pub(super) fn volume_from_copy(
+        &mut self,
+        name: String,
+        node: NodeId,
+        repository: u64,
+        import: u64,
+        at_ms: Option<u64>,
+    ) -> CommandOutcome {
         let Some(source) = self.repository(repository).filter(|source| !source.is_over) else {
-            return Outcome::refused("not_found", format!("there are no copies with the number {repository}"));
+            return CommandOutcome::refused("not_found", format!("there are no copies with the number {repository}"));
         };
         let Some(snapshot) = source.snapshot(at_ms) else {
             let why =
                 if at_ms.is_some() { "this volume has no copy of that time" } else { "the first copy of this volume is not ready yet" };
-            return Outcome::refused("not_found", why.into());
+            return CommandOutcome::refused("not_found", why.into());
         };
         if let Some(keeper) = source.node().filter(|keeper| !self.is_present(*keeper)) {
-            return Outcome::refused("stale", format!("the copy is on {}", self.why_not_there(keeper)));
+            return CommandOutcome::refused("stale", format!("the copy is on {}", self.why_not_there(keeper)));
         }
         let present = self.volume(&name).map_or(0, |volume| volume.number);
         if present != 0 && present != source.volume {
             let name = bounded(&name, NAME_BYTES_MAX);
-            return Outcome::refused("taken", format!("there is another volume {name}; `disco volume rm` gives it up"));
+            return CommandOutcome::refused("taken", format!("there is another volume {name}; `disco volume rm` gives it up"));
         }
         let (now, has_history) = (self.stamp_ms, self.allows(kinds::HISTORY));
         let restored_ms = at_ms.or(source.at_ms()).filter(|_| has_history);
@@ -43,7 +50,7 @@ impl State {
             Ok(new) => {
                 new.copy = Some(CopySource { repository, snapshot, replaces: present, together: Vec::new(), is_filled: false, began_with });
                 new.record.restored_ms = restored_ms;
-                Outcome::Done
+                CommandOutcome::Done
             }
             Err(refused) => refused,
         }
@@ -51,16 +58,18 @@ impl State {
 
     /// Called when a restored volume is complete. The new volume gets its name, and the volume that had this name becomes a given-up volume
     /// (see `trash.rs`). The old volume's data may be newer than the copy, so that data stays until a user deletes it.
-    pub(super) fn replace_by_copy(&mut self, number: u64) -> Outcome {
+    pub(super) fn replace_by_copy(&mut self, number: u64) -> CommandOutcome {
         let given_up = |state: &State| state.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).cloned();
-        let Some(GivenUpVolume { name, import, copy: Some(source), is_over: false, .. }) = given_up(self) else { return Outcome::Done };
+        let Some(TrashedVolume { name, import, copy: Some(source), is_over: false, .. }) = given_up(self) else {
+            return CommandOutcome::Done;
+        };
         let present = self.volume(&name).map_or(0, |volume| volume.number);
         let refused = if present == 0 || present == source.replaces {
             self.volume_restore(number, true, import)
         } else {
-            Outcome::refused("taken", format!("there is another volume {} now", bounded(&name, NAME_BYTES_MAX)))
+            CommandOutcome::refused("taken", format!("there is another volume {} now", bounded(&name, NAME_BYTES_MAX)))
         };
-        if let Outcome::Refused { why, .. } = refused {
+        if let CommandOutcome::Refused { why, .. } = refused {
             return self.volume_copy_failed(source.repository, Some(number), why, false);
         }
         if let Some(volumes) = self.volumes.as_mut().filter(|_| present != 0) {
@@ -68,7 +77,7 @@ impl State {
             // The new volume takes over the old volume's repositories, so the old copies stay until new copies exist on another node.
             volumes.repositories.values_mut().filter(|copies| copies.volume == present).for_each(|copies| copies.volume = number);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Called when the copy for this new volume is damaged. Goes on with the next older copy, unless a person has chosen the time. If all
@@ -80,7 +89,7 @@ impl State {
         true
     }
 
-    fn next_source(&self, new: &GivenUpVolume) -> Option<(CopySource, u64)> {
+    fn next_source(&self, new: &TrashedVolume) -> Option<(CopySource, u64)> {
         let (tried, began_with) = (new.copy.clone()?, new.copy.as_ref()?.began_with?);
         let first = self.repository(began_with)?;
         // `LATEST` may be newer than the copy whose time it has.

@@ -1,11 +1,11 @@
 //! The steps that make room on a node's disk, each with an event.
 
-use crate::logic::state::{State, apply::Outcome};
+use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::{digest::Digest, ids::NodeId, units::size},
-    cluster::condition::RoomStep,
+    cluster::condition::DiskCleanupStep,
     projects::{
-        project::Project,
+        project::ProjectName,
         script::{ModuleSet, ScriptRecord},
     },
     services::image::full_name,
@@ -14,16 +14,16 @@ use disco_model::{
 use std::collections::BTreeSet;
 
 impl State {
-    pub(in crate::logic::state) fn node_room(&mut self, id: NodeId, step: RoomStep) -> Outcome {
+    pub(in crate::logic::state) fn node_room(&mut self, id: NodeId, step: DiskCleanupStep) -> CommandOutcome {
         let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
-            return Outcome::refused("not_found", format!("no node {id}"));
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         let what = match step {
-            RoomStep::Freed(bytes) => format!("{} of unused images and layers", size(bytes)),
-            RoomStep::Copies => return self.delete_copies_for_room(id),
-            RoomStep::Version => {
+            DiskCleanupStep::Freed(bytes) => format!("{} of unused images and layers", size(bytes)),
+            DiskCleanupStep::Copies => return self.delete_copies_for_room(id),
+            DiskCleanupStep::Version => {
                 let Some((project, number)) = self.spare_version() else {
-                    return Outcome::refused("stale", "no version may be deleted".into());
+                    return CommandOutcome::refused("stale", "no version may be deleted".into());
                 };
                 self.script_mut(&project).into_iter().for_each(|script| script.sets.retain(|set| set.number != Some(number)));
                 let of = if project.is_first() { String::new() } else { format!(" of project {project}") };
@@ -31,11 +31,11 @@ impl State {
             }
         };
         self.event("node.room", &node, &format!("the disk is short of room, so this is deleted: {what}"));
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// The oldest version that the managers keep an image for, which neither a service nor a plain rollback needs.
-    pub(crate) fn spare_version(&self) -> Option<(Project, u32)> {
+    pub(crate) fn spare_version(&self) -> Option<(ProjectName, u32)> {
         let scripts = || self.projects().filter_map(|project| Some((project, self.script_of(project)?)));
         let sets = || scripts().flat_map(|(project, script)| script.sets.iter().map(move |set| (project, set, is_needed(script, set))));
         let specs = self.services.values().flat_map(|service| service.specs.values());
@@ -48,7 +48,7 @@ impl State {
     }
 
     /// The images that the managers keep for a version.
-    fn pushed_for(&self, project: &Project, set: &ModuleSet) -> Vec<Digest> {
+    fn pushed_for(&self, project: &ProjectName, set: &ModuleSet) -> Vec<Digest> {
         let is_pushed = |name: &str| self.images.iter().any(|images| images.contains_key(&full_name(name)));
         let images = set.images.iter().flatten().filter(|(name, _)| is_pushed(name)).map(|(_, digest)| *digest);
         images.chain(FileList::of(&set.files).images(project).into_iter().filter_map(|image| image.digest)).collect()

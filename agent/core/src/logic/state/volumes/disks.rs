@@ -4,17 +4,17 @@
 //! disk's tasks. A disk does not keep its node in the cluster, because it outlives the machine.
 
 use super::{backup_schedule::reachable, records::Volumes};
-use crate::logic::state::{State, apply::Outcome, events::bounded};
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::{
         ids::{NodeId, OperationId},
         limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     },
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     services::service::ServiceSpec,
     volumes::{
-        disk::{Attachment, DEVICES_MAX, DISKS_PER_NODE_MAX, DiskChange, DiskRecord, DiskSite, DiskStep, device_name},
-        volume::{GivenUpVolume, VolumeRecord},
+        disk::{DEVICES_MAX, DISKS_PER_NODE_MAX, DiskAttachment, DiskChange, DiskRecord, DiskSite, DiskStep, device_name},
+        volume::{TrashedVolume, VolumeRecord},
     },
 };
 use std::collections::BTreeSet;
@@ -124,19 +124,19 @@ impl State {
     }
 
     /// Uses up the next device name of the node's machine.
-    fn take_device(&mut self, node: NodeId) -> Option<Attachment> {
+    fn take_device(&mut self, node: NodeId) -> Option<DiskAttachment> {
         let instance = self.instances.values_mut().find(|instance| instance.node == Some(node))?;
         let (machine, site) = (instance.id.clone()?, instance.site.as_mut()?);
         site.devices_used += 1;
-        Some(Attachment { machine, device: device_name(site.devices_used - 1) })
+        Some(DiskAttachment { machine, device: device_name(site.devices_used - 1) })
     }
 
-    pub(super) fn machine_located(&mut self, operation: OperationId, zone: &str) -> Outcome {
+    pub(super) fn machine_located(&mut self, operation: OperationId, zone: &str) -> CommandOutcome {
         let Some(instance) = self.instances.get_mut(&operation) else {
-            return Outcome::refused("not_found", format!("no operation {operation}"));
+            return CommandOutcome::refused("not_found", format!("no operation {operation}"));
         };
         instance.site.get_or_insert_with(|| DiskSite { zone: bounded(zone, NAME_BYTES_MAX), devices_used: 0 });
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// The node of the machine with this id, if that node is in the cluster.
@@ -144,9 +144,9 @@ impl State {
         self.instances.values().find(|instance| instance.id.as_deref() == Some(id))?.node.filter(|node| self.nodes.contains_key(node))
     }
 
-    pub(super) fn change_disk(&mut self, number: u64, turn: u64, change: DiskChange) -> Outcome {
+    pub(super) fn change_disk(&mut self, number: u64, turn: u64, change: DiskChange) -> CommandOutcome {
         use DiskStep::{Attach, Close, Create, Detach, Free, Open, Ready};
-        let stale = || Outcome::refused("stale", format!("disk {number} is in another step"));
+        let stale = || CommandOutcome::refused("stale", format!("disk {number} is in another step"));
         let Some(one) = self.disk_volume(number).filter(|one| one.disk.turn == turn) else { return stale() };
         let (name, is_named, mut node, mut disk) = (one.name.to_owned(), one.is_named, one.volume.node, one.disk.clone());
         disk.step = match (disk.step, change) {
@@ -169,7 +169,7 @@ impl State {
             // The node where the disk was found may have it mounted, so that node must close it first.
             (Attach | Close | Detach | Free, DiskChange::Found(at)) if disk.id.is_some() => {
                 let Some(holder) = self.node_of_machine(&at.machine) else { return stale() };
-                (node, disk.at) = (holder, Attachment { device: bounded(&at.device, NAME_BYTES_MAX), ..at });
+                (node, disk.at) = (holder, DiskAttachment { device: bounded(&at.device, NAME_BYTES_MAX), ..at });
                 Close
             }
             (Free, DiskChange::Assign(to)) => {
@@ -181,7 +181,7 @@ impl State {
             (_, DiskChange::NotMoved(why)) => {
                 self.volumes.get_or_insert_default().disks.entry(number).and_modify(|disk| disk.moves_to = None);
                 self.event("volume.not_moved", &name, &bounded(&why, EVENT_TEXT_BYTES_MAX));
-                return Outcome::Done;
+                return CommandOutcome::Done;
             }
             _ => return stale(),
         };
@@ -190,7 +190,7 @@ impl State {
         }
         (disk.turn, disk.since_ms, disk.moves_to) = (turn + 1, self.stamp_ms, disk.moves_to.filter(|_| is_named));
         self.store_disk(number, disk, node);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     fn store_disk(&mut self, number: u64, disk: DiskRecord, node: NodeId) {
@@ -218,32 +218,32 @@ impl State {
     }
 
     /// Records the user's request to move a volume with a disk, and all volumes that are used with it. The plan carries out the steps.
-    pub(super) fn disk_move(&mut self, name: &str, to: NodeId) -> Outcome {
+    pub(super) fn disk_move(&mut self, name: &str, to: NodeId) -> CommandOutcome {
         let mut wishes = Vec::new();
         for (other, volume) in self.used_together(name).into_iter().filter_map(|other| Some((other, self.volume(other)?))) {
             let Some(disk) = self.disk(volume.number) else {
-                return Outcome::refused("invalid", format!("its services use volumes with `disk`, and {other} without"));
+                return CommandOutcome::refused("invalid", format!("its services use volumes with `disk`, and {other} without"));
             };
             let is_there = volume.node == to && disk.step == DiskStep::Ready;
             if let Some(why) = self.check_can_go(disk, to).err().filter(|_| !is_there) {
                 let copy =
                     format!("; `disco volume backup {other}` and `disco volume restore {other} --to NODE` make a disk in another zone");
                 let is_elsewhere = self.disk_zone(to).is_some_and(|zone| zone != disk.zone);
-                return Outcome::refused("invalid", if is_elsewhere { why + &copy } else { why });
+                return CommandOutcome::refused("invalid", if is_elsewhere { why + &copy } else { why });
             }
             wishes.push((volume.number, (!is_there).then_some(to)));
         }
         for (number, wish) in wishes {
             self.volumes.get_or_insert_default().disks.entry(number).and_modify(|disk| disk.moves_to = wish);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Checks the `disk` options of a declaration. Its volumes must already have their full names.
     ///
     /// # Errors
     /// The option differs from what an existing volume has, or a service mixes volumes with and without a disk.
-    pub(crate) fn check_disks(&self, project: &Project, declaration: &Declaration) -> Result<(), String> {
+    pub(crate) fn check_disks(&self, project: &ProjectName, declaration: &Declaration) -> Result<(), String> {
         let declared = |name: &str| declaration.backups.as_ref().and_then(|backups| backups.disks.get(name).copied());
         let is_used = |name: &str| declaration.services.values().any(|spec| spec.data().any(|used| used == name));
         // In a restored cluster, a volume has no data until it is filled. Filling makes a new volume.
@@ -276,7 +276,7 @@ impl State {
         let sites = self.instances.values_mut().filter_map(|instance| instance.site.as_mut());
         sites.for_each(|site| site.devices_used += DISKS_PER_NODE_MAX as u32);
         // The lost entries may also have completed an import, after which services wrote to the disk.
-        let is_arriving = |new: &&GivenUpVolume| new.import.is_some() && !new.is_over && self.disk(new.record.number).is_some();
+        let is_arriving = |new: &&TrashedVolume| new.import.is_some() && !new.is_over && self.disk(new.record.number).is_some();
         for new in self.given_up_volumes().filter(is_arriving).cloned().collect::<Vec<_>>() {
             let (name, number) = (new.name.clone(), new.record.number);
             self.event(
@@ -284,7 +284,7 @@ impl State {
                 &name,
                 &format!("the cluster was recovered; {name}.{number} is incomplete or has newer data"),
             );
-            self.volumes.get_or_insert_default().given_up.insert(number, GivenUpVolume { import: None, copy: None, ..new });
+            self.volumes.get_or_insert_default().given_up.insert(number, TrashedVolume { import: None, copy: None, ..new });
         }
         // The lost entries may have restored a given-up volume, too. So only a user may delete any of these disks.
         let Volumes { given_up, disks, .. } = self.volumes.get_or_insert_default();

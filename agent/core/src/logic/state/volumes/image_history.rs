@@ -4,11 +4,11 @@
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
-    projects::rollback::Writer,
+    projects::rollback::VolumeWriter,
     services::{
         migration::migration_name,
         service::{ServiceSpec, single_of},
-        task::{TaskNumber, TaskRecord, TaskSeen},
+        task::{TaskNumber, TaskRecord, TaskReport},
     },
     volumes::{copies::EarlierCopy, volume::VolumeRecord},
 };
@@ -18,14 +18,14 @@ const WRITERS_MAX: usize = 32;
 
 impl State {
     /// Called with a task's new report in the state. `before`: its last one.
-    pub(in crate::logic::state) fn note_writer(&mut self, number: TaskNumber, before: &TaskSeen) {
+    pub(in crate::logic::state) fn note_writer(&mut self, number: TaskNumber, before: &TaskReport) {
         // A program that ends at once may never be reported with its process.
-        let has_run = |seen: &TaskSeen| seen.pid != 0 || seen.exit.is_some();
+        let has_run = |seen: &TaskReport| seen.pid != 0 || seen.exit.is_some();
         let is_first_run = |task: &&TaskRecord| self.allows(kinds::FAILED_UPDATES) && has_run(&task.seen) && !has_run(before);
         let Some(task) = self.tasks.get(&number).filter(is_first_run) else { return };
         let Some(spec) = self.spec_of(task) else { return };
         let name = single_of(&task.service).unwrap_or(&task.service);
-        let writer = |spec: &ServiceSpec, since_ms| Some(Writer { service: name.into(), image: spec.image_fingerprint()?, since_ms });
+        let writer = |spec: &ServiceSpec, since_ms| Some(VolumeWriter { service: name.into(), image: spec.image_fingerprint()?, since_ms });
         let Some(own) = writer(spec, self.stamp_ms) else { return };
         let earlier = self.services.get(name).and_then(|service| writer(service.completed_spec()?, 0));
         // The name of an unwanted task's volume may belong to a restored one by now.
@@ -51,12 +51,12 @@ impl State {
             let Some(writers) = self.writers_mut(&volume) else { continue };
             let Some(own) = position(writers, name, image) else { continue };
             let stays =
-                |(at, writer): &(usize, Writer)| writer.service != name || *at == own || (*at < own && Some(writer.image) == earlier);
+                |(at, writer): &(usize, VolumeWriter)| writer.service != name || *at == own || (*at < own && Some(writer.image) == earlier);
             *writers = std::mem::take(writers).into_iter().enumerate().filter(stays).map(|(_, writer)| writer).collect();
         }
     }
 
-    fn writers_mut(&mut self, volume: &str) -> Option<&mut Vec<Writer>> {
+    fn writers_mut(&mut self, volume: &str) -> Option<&mut Vec<VolumeWriter>> {
         Some(self.volumes.as_mut()?.by_name.get_mut(volume)?.writers.get_or_insert_default())
     }
 
@@ -91,20 +91,20 @@ impl State {
     }
 
     /// Another service counts if it has run the present image of this one, or if this one is gone.
-    fn first_newer_writer(&self, name: &str, old: &ServiceSpec, volume: &str) -> Option<&Writer> {
+    fn first_newer_writer(&self, name: &str, old: &ServiceSpec, volume: &str) -> Option<&VolumeWriter> {
         let (writers, image) = (self.volume(volume)?.writers.as_ref()?, old.image_fingerprint()?);
         let mut later = writers.iter().skip(position(writers, name, image).unwrap_or(0));
         let is_alike =
-            |writer: &Writer| self.services.get(name).is_none_or(|service| service.spec().image_fingerprint() == Some(writer.image));
+            |writer: &VolumeWriter| self.services.get(name).is_none_or(|service| service.spec().image_fingerprint() == Some(writer.image));
         later.find(|writer| writer.image != image && (writer.service == name || is_alike(writer)))
     }
 }
 
 /// `VolumeRecord::writers` for a copy of this time.
-pub(super) fn writers_until(volume: &VolumeRecord, at_ms: u64) -> Option<Vec<Writer>> {
+pub(super) fn writers_until(volume: &VolumeRecord, at_ms: u64) -> Option<Vec<VolumeWriter>> {
     Some(volume.writers.as_ref()?.iter().filter(|writer| writer.since_ms < at_ms).cloned().collect())
 }
 
-fn position(writers: &[Writer], service: &str, image: u64) -> Option<usize> {
+fn position(writers: &[VolumeWriter], service: &str, image: u64) -> Option<usize> {
     writers.iter().position(|writer| writer.service == service && writer.image == image)
 }

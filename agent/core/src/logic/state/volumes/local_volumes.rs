@@ -3,22 +3,22 @@
 use crate::logic::{kinds, state::State};
 use disco_model::{
     base::ids::NodeId,
-    projects::{project::Project, script::Declaration},
+    projects::{project::ProjectName, script::Declaration},
     services::{
         container::{LocalFiles, Mount, MountSource, contains},
         service::{ServiceSpec, single_of},
-        task::{TaskNumber, TaskRecord, TaskSeen},
+        task::{TaskNumber, TaskRecord, TaskReport},
     },
     volumes::{
         local_files::volume_name,
-        local_volumes::{LocalVolumes, Merge, below},
+        local_volumes::{LocalVolumes, VolumeMerge, below},
     },
 };
 use std::collections::BTreeMap;
 
 impl State {
     /// The paths for which the project has volumes.
-    pub fn local_volumes(&self, project: &Project) -> LocalVolumes {
+    pub fn local_volumes(&self, project: &ProjectName) -> LocalVolumes {
         let mut all = self.script_of(project).and_then(|script| script.local_volumes.clone()).unwrap_or_default();
         let own = self.services.values().filter(|service| project.owns(&service.name));
         all.extend(own.flat_map(|service| roots(service.spec())));
@@ -27,7 +27,7 @@ impl State {
     }
 
     /// Adds what a declaration with full names takes from the state. `is_plan`: its modules are not in the state yet.
-    pub fn complete(&self, project: &Project, declaration: &mut Declaration, is_plan: bool) {
+    pub fn complete(&self, project: &ProjectName, declaration: &mut Declaration, is_plan: bool) {
         self.share_own_bucket(project, declaration);
         let is_new = is_plan || self.script_of(project).is_some_and(|script| script.applied != script.version);
         for (name, spec) in &mut declaration.services {
@@ -45,12 +45,12 @@ impl State {
     }
 
     /// Whether the modules get volumes for images and files, and shared folders. See `ScriptRecord::local_volumes`.
-    pub(crate) fn has_rules_of_kind_8(&self, project: &Project, is_plan: bool) -> bool {
+    pub(crate) fn has_rules_of_kind_8(&self, project: &ProjectName, is_plan: bool) -> bool {
         (is_plan && self.allows(kinds::LOCAL_VOLUMES)) || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
     }
 
     /// The volumes that become parts of the declaration's volumes.
-    pub(crate) fn merges_for(&self, project: &Project, declaration: &Declaration) -> Vec<Merge> {
+    pub(crate) fn merges_for(&self, project: &ProjectName, declaration: &Declaration) -> Vec<VolumeMerge> {
         let mounts = || declaration.services.values().flat_map(local_files);
         let mut inner = self.local_volumes(project);
         // An earlier release has kept no record of the volumes of removed services.
@@ -66,7 +66,7 @@ impl State {
             })?;
             let below = below(root, path);
             let below = if *is_file { below.rsplit_once('/').map_or("", |(folder, _)| folder) } else { below };
-            Some(Merge { from, from_number, into, below: below.to_owned() })
+            Some(VolumeMerge { from, from_number, into, below: below.to_owned() })
         };
         inner.iter().filter_map(merge).collect()
     }
@@ -76,13 +76,13 @@ impl State {
     ///
     /// # Errors
     /// Which volumes are apart, and what to do.
-    pub fn check_together(&self, project: &Project, declaration: &Declaration) -> Result<BTreeMap<String, NodeId>, String> {
+    pub fn check_together(&self, project: &ProjectName, declaration: &Declaration) -> Result<BTreeMap<String, NodeId>, String> {
         let volumes_max = self.capacity().volumes;
         let short = |name: &str| project.short_name(name).into_owned();
         let name_of = |node: NodeId| self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
         let mut nodes: BTreeMap<&str, NodeId> = self.volumes().map(|(name, volume)| (name, volume.node)).collect();
         let merges = self.merges_for(project, declaration);
-        for Merge { from, into, below, .. } in &merges {
+        for VolumeMerge { from, into, below, .. } in &merges {
             let what = format!("the volume `{}` becomes the folder /{below} of the volume `{}`", short(from), short(into));
             if declaration
                 .backups
@@ -123,7 +123,7 @@ impl State {
     }
 
     /// Call it before the declaration's services are set. Returns the services that used the merged volumes.
-    pub(in crate::logic::state) fn begin_merges(&mut self, project: &Project, declaration: &Declaration) -> Vec<String> {
+    pub(in crate::logic::state) fn begin_merges(&mut self, project: &ProjectName, declaration: &Declaration) -> Vec<String> {
         let (merges, mut local) = (self.merges_for(project, declaration), self.local_volumes(project));
         local.extend(declaration.services.values().flat_map(roots));
         if let Some(recorded) = self.script_mut(project).and_then(|script| script.local_volumes.as_mut()) {
@@ -151,7 +151,7 @@ impl State {
     }
 
     /// Keeps `ServiceRecord::held_files` current. `seen`: the report about a wanted task of this version.
-    pub(in crate::logic::state) fn note_held_files(&mut self, name: &str, version: u64, seen: &TaskSeen) {
+    pub(in crate::logic::state) fn note_held_files(&mut self, name: &str, version: u64, seen: &TaskReport) {
         let is_newest = self.services.get(name).is_some_and(|service| service.version == version && service.went_back.is_none());
         if (seen.held_files.is_some() || (is_newest && seen.pid != 0))
             && let Some(service) = self.services.get_mut(single_of(name).unwrap_or(name))
@@ -161,19 +161,19 @@ impl State {
     }
 
     /// The volumes that are still to be copied into those of this spec.
-    pub(crate) fn merges_into<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a Merge> {
+    pub(crate) fn merges_into<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a VolumeMerge> {
         let all = self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
         all.filter(|merge| uses(spec, &merge.into) && self.volume(&merge.from).is_some())
     }
 
     /// The merges that this task carries out. The volume of a merge may have been moved or restored since the merge began.
-    fn merges_of(&self, task: &TaskRecord) -> Vec<Merge> {
+    fn merges_of(&self, task: &TaskRecord) -> Vec<VolumeMerge> {
         let merges = self.spec_of(task).filter(|_| task.merges == Some(true)).into_iter().flat_map(|spec| self.merges_into(spec));
-        merges.filter_map(|merge| Some(Merge { from_number: self.volume(&merge.from)?.number, ..merge.clone() })).collect()
+        merges.filter_map(|merge| Some(VolumeMerge { from_number: self.volume(&merge.from)?.number, ..merge.clone() })).collect()
     }
 
     /// Those of `merges_of` that have files. The node must not take a missing folder for an empty one.
-    pub(in crate::logic::state) fn filled_merges_of(&self, task: &TaskRecord) -> Vec<Merge> {
+    pub(in crate::logic::state) fn filled_merges_of(&self, task: &TaskRecord) -> Vec<VolumeMerge> {
         self.merges_of(task).into_iter().filter(|merge| self.volume(&merge.from).is_some_and(|from| from.is_filled.is_some())).collect()
     }
 
@@ -183,7 +183,7 @@ impl State {
         if let Some(task) = self.tasks.get_mut(&number) {
             task.merges = None;
         }
-        for Merge { from, into, .. } in done {
+        for VolumeMerge { from, into, .. } in done {
             // If this is refused, the volume stays. The node knows that it has copied it.
             let _ = self.give_up_volume(&from);
             self.event("volume.removed", &from, &format!("its files are in the volume {into} now"));

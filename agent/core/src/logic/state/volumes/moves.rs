@@ -4,17 +4,17 @@
 //! entry switches the names from the old volumes to the new ones. Until that entry the old volumes are untouched, so a failed move needs no
 //! rollback.
 
-use crate::logic::state::{State, apply::Outcome, events::bounded};
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::{
         ids::NodeId,
         limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     },
-    refusal::Reason,
+    refusal::RefusalReason,
     services::service::ServiceSpec,
     volumes::{
-        copies::{Keeper, Move, MovePart, MoveStep, Repository},
-        volume::{GivenUpVolume, VolumeRecord},
+        copies::{MovePart, MoveStep, Repository, RepositoryLocation, VolumeMove},
+        volume::{TrashedVolume, VolumeRecord},
     },
 };
 
@@ -22,7 +22,7 @@ use disco_model::{
 const FAILURES_MAX: u32 = 6;
 
 impl State {
-    pub fn moving(&self) -> Option<&Move> {
+    pub fn moving(&self) -> Option<&VolumeMove> {
         self.volumes.as_ref()?.moving.as_deref()
     }
 
@@ -41,34 +41,34 @@ impl State {
         self.volumes().filter(|(name, volume)| names.contains(name) && volume.node == node).collect()
     }
 
-    pub(super) fn volume_move(&mut self, name: &str, to: NodeId) -> Outcome {
+    pub(super) fn volume_move(&mut self, name: &str, to: NodeId) -> CommandOutcome {
         let repositories_max = self.capacity().repositories;
         let volumes_max = self.capacity().volumes;
         let Some(from) = self.volume(name).map(|volume| volume.node) else {
-            return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+            return CommandOutcome::because(RefusalReason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
         };
         if self.used_together(name).iter().any(|other| self.disk_of(other).is_some()) {
             return self.disk_move(name, to);
         }
         match self.moving() {
-            Some(moving) if moving.has(name) && to == moving.to => return Outcome::Done,
+            Some(moving) if moving.has(name) && to == moving.to => return CommandOutcome::Done,
             Some(moving) if moving.has(name) && to == from => return self.end_move("the move was cancelled"),
-            _ if to == from => return Outcome::Done,
-            Some(_) => return Outcome::refused("taken", "another move has not ended yet; `disco volume ls` shows it".into()),
+            _ if to == from => return CommandOutcome::Done,
+            Some(_) => return CommandOutcome::refused("taken", "another move has not ended yet; `disco volume ls` shows it".into()),
             None => {}
         }
         if !self.nodes.get(&to).is_some_and(|node| self.takes_tasks(node)) {
-            return Outcome::refused("stale", format!("it cannot move to {}", self.why_not_there(to)));
+            return CommandOutcome::refused("stale", format!("it cannot move to {}", self.why_not_there(to)));
         }
         let all: Vec<(String, VolumeRecord)> =
             self.used_with(name, from).into_iter().map(|(name, old)| (name.into(), old.clone())).collect();
         if let Some((folder, _)) = all.iter().find(|(name, _)| name.starts_with('/')) {
-            return Outcome::refused("invalid", format!("its services write to {folder}, a folder of the node, which cannot move"));
+            return CommandOutcome::refused("invalid", format!("its services write to {folder}, a folder of the node, which cannot move"));
         }
         let (now, is_filled) = (self.stamp_ms, self.filled_mark());
         let volumes = self.volumes.get_or_insert_default();
         if volumes.given_up.len() + all.len() > volumes_max || volumes.repositories.len() + all.len() > repositories_max {
-            return Outcome::refused(
+            return CommandOutcome::refused(
                 "limit",
                 "there are too many given-up volumes or copies: `disco volume rm NAME.NUMBER` deletes one".into(),
             );
@@ -78,25 +78,25 @@ impl State {
             let (new, repository) = (volumes.last + 1, volumes.last + 2);
             volumes.last = repository;
             let arriving =
-                GivenUpVolume::new(name.clone(), VolumeRecord { node: to, number: new, is_filled, restored_ms: None, ..old }, now);
-            volumes.given_up.insert(new, GivenUpVolume { import: Some(new), ..arriving });
-            volumes.repositories.insert(repository, Repository::new(new, &name, Keeper::Node(to), now));
+                TrashedVolume::new(name.clone(), VolumeRecord { node: to, number: new, is_filled, restored_ms: None, ..old }, now);
+            volumes.given_up.insert(new, TrashedVolume { import: Some(new), ..arriving });
+            volumes.repositories.insert(repository, Repository::new(new, &name, RepositoryLocation::Node(to), now));
             parts.push(MovePart { name, old: old.number, new, repository, snapshot: String::new() });
         }
-        volumes.moving = Some(Box::new(Move { from, to, step: MoveStep::Early, parts, done: 0, failures: 0 }));
-        Outcome::Done
+        volumes.moving = Some(Box::new(VolumeMove { from, to, step: MoveStep::Early, parts, done: 0, failures: 0 }));
+        CommandOutcome::Done
     }
 
     /// The current move, but only if the next volume to transfer (`next_part`) uses this repository.
-    fn move_at(&mut self, repository: u64) -> Option<&mut Move> {
+    fn move_at(&mut self, repository: u64) -> Option<&mut VolumeMove> {
         let moving = self.volumes.as_mut()?.moving.as_deref_mut();
         moving.filter(|moving| moving.next_part().is_some_and(|part| part.repository == repository))
     }
 
-    pub(super) fn move_step_done(&mut self, repository: u64, step: MoveStep, snapshot: String) -> Outcome {
+    pub(super) fn move_step_done(&mut self, repository: u64, step: MoveStep, snapshot: String) -> CommandOutcome {
         self.check_move();
         // A late result of the early copy must not count as the last copy.
-        let Some(moving) = self.move_at(repository).filter(|moving| moving.step == step) else { return Outcome::Done };
+        let Some(moving) = self.move_at(repository).filter(|moving| moving.step == step) else { return CommandOutcome::Done };
         moving.parts[moving.done as usize].snapshot = snapshot;
         (moving.done, moving.failures) = (moving.done + 1, 0);
         match step {
@@ -108,7 +108,7 @@ impl State {
             MoveStep::Last => (moving.step, moving.done) = (MoveStep::Fill, 0),
             MoveStep::Fill => self.complete_move(),
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     fn complete_move(&mut self) {
@@ -119,7 +119,7 @@ impl State {
             let mut arrived = volumes.given_up.remove(&new).expect("`check_move` has found the new volume");
             arrived.record.writers = volumes.by_name.get(&name).and_then(|volume| volume.writers.clone());
             let left = volumes.by_name.insert(name.clone(), arrived.record).expect("`check_move` has found the old volume");
-            volumes.given_up.insert(old, GivenUpVolume { is_replaced: true, ..GivenUpVolume::new(name.clone(), left, self.stamp_ms) });
+            volumes.given_up.insert(old, TrashedVolume { is_replaced: true, ..TrashedVolume::new(name.clone(), left, self.stamp_ms) });
             for copies in volumes.repositories.values_mut().filter(|copies| copies.volume == old) {
                 copies.volume = new;
                 copies.is_due &= copies.node() != Some(moving.to);
@@ -128,10 +128,10 @@ impl State {
         }
     }
 
-    pub(super) fn move_failed(&mut self, repository: u64, why: &str, is_final: bool) -> Outcome {
-        let Some(moving) = self.move_at(repository) else { return Outcome::Done };
+    pub(super) fn move_failed(&mut self, repository: u64, why: &str, is_final: bool) -> CommandOutcome {
+        let Some(moving) = self.move_at(repository) else { return CommandOutcome::Done };
         moving.failures += 1;
-        if is_final || moving.failures >= FAILURES_MAX { self.end_move(why) } else { Outcome::Done }
+        if is_final || moving.failures >= FAILURES_MAX { self.end_move(why) } else { CommandOutcome::Done }
     }
 
     /// Cancels the move if the set of volumes has changed, the destination node is leaving, or the data there was deleted.
@@ -151,12 +151,12 @@ impl State {
     }
 
     /// Cancels the move. The volumes stay where they are, and their services may run again.
-    fn end_move(&mut self, why: &str) -> Outcome {
+    fn end_move(&mut self, why: &str) -> CommandOutcome {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
             self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| new.is_over = true);
             self.event("volume.not_moved", &part.name, &bounded(why, EVENT_TEXT_BYTES_MAX));
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Ends the move after a recovery. The move may have been completed or cancelled by log entries that only the lost managers had. Either
@@ -170,7 +170,7 @@ impl State {
     }
 
     /// Removes the record of the move, and marks the move's temporary repositories for deletion.
-    fn take_move(&mut self) -> Option<Box<Move>> {
+    fn take_move(&mut self) -> Option<Box<VolumeMove>> {
         let moving = self.volumes.as_mut()?.moving.take()?;
         moving.parts.iter().for_each(|part| self.end_copies_of(part.new));
         Some(moving)

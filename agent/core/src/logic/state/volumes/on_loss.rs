@@ -7,7 +7,7 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded, rough},
+    state::{State, apply::CommandOutcome, events::bounded, rough},
 };
 use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX},
@@ -16,12 +16,12 @@ use disco_model::{
     volumes::{
         copies::CopySource,
         lease::Lease,
-        volume::{DroppedWrites, GivenUpVolume},
+        volume::{DroppedWrites, TrashedVolume},
     },
 };
 
 /// What the cluster restores if the node of a volume is lost.
-pub struct Loss {
+pub struct LossRecovery {
     /// How long the node must be silent before the restore begins.
     pub after_ms: u64,
     /// The volumes, each with the repository of its newest copy.
@@ -35,10 +35,10 @@ impl State {
 
     /// # Errors
     /// Why the cluster cannot restore this volume by itself now, as text for the user.
-    pub fn loss(&self, name: &str) -> Result<Loss, String> {
+    pub fn loss(&self, name: &str) -> Result<LossRecovery, String> {
         let volumes_max = self.capacity().volumes;
         let from = self.volume(name).ok_or_else(|| format!("there is no volume `{}`", bounded(name, NAME_BYTES_MAX)))?.node;
-        let mut loss = Loss { after_ms: 0, parts: Vec::new() };
+        let mut loss = LossRecovery { after_ms: 0, parts: Vec::new() };
         for (name, volume) in self.used_with(name, from) {
             if name.starts_with('/') {
                 return Err(format!("its services write to {name}, a folder of the node"));
@@ -78,7 +78,7 @@ impl State {
     }
 
     /// The new volumes that are being filled from copies.
-    pub(super) fn arriving(&self) -> impl Iterator<Item = (&GivenUpVolume, &CopySource)> {
+    pub(super) fn arriving(&self) -> impl Iterator<Item = (&TrashedVolume, &CopySource)> {
         self.given_up_volumes().filter(|new| !new.is_over).filter_map(|new| Some((new, new.copy.as_ref()?)))
     }
 
@@ -86,12 +86,12 @@ impl State {
         self.volumes.as_mut()?.given_up.get_mut(&number)?.copy.as_mut()
     }
 
-    pub(super) fn volume_lost(&mut self, name: &str, to: NodeId, silent_ms: u64) -> Outcome {
+    pub(super) fn volume_lost(&mut self, name: &str, to: NodeId, silent_ms: u64) -> CommandOutcome {
         let is_lost = self.volume(name).is_some_and(|volume| self.is_lost(volume.node));
         let parts = match self.loss(name) {
             Ok(loss) if is_lost && silent_ms >= loss.after_ms => loss.parts,
-            Ok(_) => return Outcome::refused("stale", format!("the node of volume {name} may still write to it")),
-            Err(why) => return Outcome::refused("stale", why),
+            Ok(_) => return CommandOutcome::refused("stale", format!("the node of volume {name} may still write to it")),
+            Err(why) => return CommandOutcome::refused("stale", why),
         };
         let first = self.volumes.as_ref().map_or(0, |volumes| volumes.last) + 1;
         let together: Vec<u64> = (first..).take(parts.len()).collect();
@@ -107,18 +107,18 @@ impl State {
         for number in &together {
             self.change_source(*number).into_iter().for_each(|source| source.together.clone_from(&together));
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Records that the new volume with this number has received all data from its copy.
-    pub(super) fn volume_filled(&mut self, number: u64) -> Outcome {
+    pub(super) fn volume_filled(&mut self, number: u64) -> CommandOutcome {
         self.check_losses();
         let Some(source) = self.change_source(number).filter(|source| !source.together.is_empty()) else {
             return self.replace_by_copy(number);
         };
         source.is_filled = true;
         let filled = self.arriving().filter(|(_, source)| source.together.contains(&number) && source.is_filled);
-        let filled: Vec<(GivenUpVolume, CopySource)> = filled.map(|(new, source)| (new.clone(), source.clone())).collect();
+        let filled: Vec<(TrashedVolume, CopySource)> = filled.map(|(new, source)| (new.clone(), source.clone())).collect();
         for (new, source) in filled.iter().filter(|(_, source)| source.together.len() == filled.len()) {
             let from = self.volume(&new.name).map(|old| self.why_not_there(old.node)).unwrap_or_default();
             let at_ms = new.record.restored_ms.or_else(|| self.repository(source.repository)?.at_ms()).unwrap_or(0);
@@ -131,7 +131,7 @@ impl State {
             let age = rough(dropped.copy_age_ms);
             self.event("volume.restored", &new.name, &format!("from a copy that is {age} old; newer data stays on {from}"));
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Called when a person has seen the loss. `is_seen` gets the name of a volume, and what it lacks.
@@ -157,7 +157,7 @@ impl State {
         }
     }
 
-    fn arriving_in_vain(&self) -> Option<(GivenUpVolume, &'static str)> {
+    fn arriving_in_vain(&self) -> Option<(TrashedVolume, &'static str)> {
         let volumes_max = self.capacity().volumes;
         self.arriving().filter(|(_, source)| !source.together.is_empty()).find_map(|(new, source)| {
             let why = match self.volume(&new.name).filter(|old| old.number == source.replaces) {

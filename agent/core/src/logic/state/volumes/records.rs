@@ -5,19 +5,19 @@
 //! that has volumes, or to end its machine. This ensures that no plan, script or older leader can lose data by mistake. A user gives up a
 //! volume with `VolumeChange::Remove`.
 
-use crate::logic::state::{State, apply::Outcome, events::bounded};
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::{
         ids::NodeId,
         limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     },
-    refusal::Reason,
+    refusal::RefusalReason,
     services::{service::ServiceSpec, service_record::ServiceRecord},
     volumes::{
-        copies::{Move, Repository, Standby},
+        copies::{Repository, StandbyCopy, VolumeMove},
         disk::DiskRecord,
-        local_volumes::Merge,
-        volume::{GivenUpVolume, VolumeRecord},
+        local_volumes::VolumeMerge,
+        volume::{TrashedVolume, VolumeRecord},
     },
 };
 use minicbor::{Decode, Encode};
@@ -35,7 +35,7 @@ pub struct Volumes {
     /// The volumes that were given up or are still being filled, by their numbers.
     #[n(2)]
     #[cbor(default)]
-    pub given_up: BTreeMap<u64, GivenUpVolume>,
+    pub given_up: BTreeMap<u64, TrashedVolume>,
     /// The repositories (folders that hold the copies of a volume), by their numbers. Repositories and volumes share one sequence of
     /// numbers.
     #[n(3)]
@@ -48,17 +48,17 @@ pub struct Volumes {
     /// The move in progress. Only one move runs at a time, because a second one could slow it down and prolong the downtime of the affected
     /// services.
     #[n(5)]
-    pub moving: Option<Box<Move>>,
+    pub moving: Option<Box<VolumeMove>>,
     /// The disks of volumes, including given-up ones, by the volumes' numbers.
     #[n(6)]
     #[cbor(default)]
     pub disks: BTreeMap<u64, DiskRecord>,
     /// The volumes whose files have yet to be copied into another volume.
     #[n(20)]
-    pub merges: Option<Vec<Merge>>,
+    pub merges: Option<Vec<VolumeMerge>>,
     /// By the numbers of the volumes for which they stand by (kind 8).
     #[n(21)]
-    pub standbys: Option<BTreeMap<u64, Standby>>,
+    pub standbys: Option<BTreeMap<u64, StandbyCopy>>,
 }
 
 impl State {
@@ -90,7 +90,7 @@ impl State {
     }
 
     /// The volumes on this node that restored copies have replaced, and that may be newer than those copies.
-    fn kept_aside_on(&self, node: NodeId) -> impl Iterator<Item = &GivenUpVolume> {
+    fn kept_aside_on(&self, node: NodeId) -> impl Iterator<Item = &TrashedVolume> {
         let aside = self.given_up_volumes().filter(move |old| old.record.node == node && old.stays && !old.is_over);
         aside.filter(|old| self.disk(old.record.number).is_none())
     }
@@ -144,9 +144,9 @@ impl State {
 
     /// Refuses to remove a node, or to end its machine, as long as the node has volumes. `disco destroy` is an exception: it gives up all
     /// data.
-    pub(in crate::logic::state) fn check_data(&self, node: NodeId) -> Result<(), Outcome> {
+    pub(in crate::logic::state) fn check_data(&self, node: NodeId) -> Result<(), CommandOutcome> {
         match self.keeps_data(node).filter(|_| !self.destroying) {
-            Some(why) => Err(Outcome::refused("has_volumes", format!("{why}; `disco volume rm` gives up a volume and its data"))),
+            Some(why) => Err(CommandOutcome::refused("has_volumes", format!("{why}; `disco volume rm` gives up a volume and its data"))),
             None => Ok(()),
         }
     }
@@ -155,14 +155,14 @@ impl State {
     ///
     /// # Errors
     /// One of them is on another node, there are too many, or the node cannot take their disks.
-    pub(in crate::logic::state) fn place_volumes(&mut self, spec: &ServiceSpec, node: NodeId) -> Result<(), Outcome> {
+    pub(in crate::logic::state) fn place_volumes(&mut self, spec: &ServiceSpec, node: NodeId) -> Result<(), CommandOutcome> {
         let volumes_max = self.capacity().volumes;
         let merged = self.merges_into(spec).map(|merge| merge.from.as_str());
         if let Some(name) = spec.data().chain(merged).find(|name| self.volume(name).is_some_and(|volume| volume.node != node)) {
-            return Err(Outcome::refused("stale", format!("volume {name} is on another node")));
+            return Err(CommandOutcome::refused("stale", format!("volume {name} is on another node")));
         }
         if let Some(why) = self.waits_for_move(spec) {
-            return Err(Outcome::refused("stale", why));
+            return Err(CommandOutcome::refused("stale", why));
         }
         let new: BTreeSet<&str> = spec.data().filter(|name| self.volume(name).is_none()).collect();
         if new.is_empty() {
@@ -170,10 +170,10 @@ impl State {
         }
         let disks = new.iter().filter(|name| self.declared_disk(name).is_some()).count();
         if disks > 0 {
-            self.check_takes_disks(node, disks).map_err(|why| Outcome::refused("stale", why))?;
+            self.check_takes_disks(node, disks).map_err(|why| CommandOutcome::refused("stale", why))?;
         }
         if self.volumes().count() + new.len() > volumes_max {
-            return Err(Outcome::refused("limit", self.too_many_volumes()));
+            return Err(CommandOutcome::refused("limit", self.too_many_volumes()));
         }
         new.into_iter().for_each(|name| self.make_volume(name, node));
         Ok(())
@@ -196,18 +196,18 @@ impl State {
 
     /// Gives up a volume at a user's request. If `used` is set, does so even if services use the volume. These services then restart with
     /// an empty volume. See `given_up` for what happens to the data.
-    pub(super) fn volume_remove(&mut self, name: &str, used: bool) -> Outcome {
+    pub(super) fn volume_remove(&mut self, name: &str, used: bool) -> CommandOutcome {
         if self.renamed_to(name).is_some() {
             self.free_name(name);
-            return Outcome::Done;
+            return CommandOutcome::Done;
         }
         let Some(number) = self.volume(name).map(|volume| volume.number) else {
-            return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+            return CommandOutcome::because(RefusalReason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
         };
         let users: Vec<&str> = self.users_of_volume(name).collect();
         if !users.is_empty() && !used {
             let text = bounded(&users.join(", "), EVENT_TEXT_BYTES_MAX);
-            return Outcome::because(Reason::VolumeInUse { volume: name.to_owned(), services: text });
+            return CommandOutcome::because(RefusalReason::VolumeInUse { volume: name.to_owned(), services: text });
         }
         if let Err(refused) = self.give_up_volume(name) {
             return refused;
@@ -215,7 +215,7 @@ impl State {
         self.free_name(name);
         self.leave_copies(number);
         self.event("volume.removed", name, "");
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Names a node and says why it takes no tasks, like `n2, which is lost`. Callers use the text to end a sentence.

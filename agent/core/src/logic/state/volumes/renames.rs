@@ -2,11 +2,11 @@
 //!
 //! The name changes in cluster.js at another moment. In between, a service that asks for the old name waits, because it would begin empty.
 
-use crate::logic::state::{State, apply::Outcome, events::bounded};
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::limits::NAME_BYTES_MAX,
-    projects::project::Project,
-    refusal::Reason,
+    projects::project::ProjectName,
+    refusal::RefusalReason,
     services::{
         service::{ServiceSpec, is_name},
         task::TaskRecord,
@@ -18,15 +18,15 @@ use disco_model::{
 const FORMER_NAMES_MAX: usize = 8;
 
 impl State {
-    pub(super) fn volume_rename(&mut self, name: &str, to: String, replace: bool) -> Outcome {
+    pub(super) fn volume_rename(&mut self, name: &str, to: String, replace: bool) -> CommandOutcome {
         let Some(mut record) = self.volume(name).cloned() else {
-            return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+            return CommandOutcome::because(RefusalReason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
         };
         if let Some(why) = self.why_not_renamed(name, &to) {
-            return Outcome::refused("invalid", why);
+            return CommandOutcome::refused("invalid", why);
         }
         if self.volume(&to).is_some() && !replace {
-            return Outcome::because(Reason::VolumeExists { volume: to });
+            return CommandOutcome::because(RefusalReason::VolumeExists { volume: to });
         }
         if let Some(other) = self.volume(&to).map(|other| other.number) {
             if let Err(refused) = self.give_up_volume(&to) {
@@ -56,11 +56,11 @@ impl State {
         self.gather_copies(&to, None);
         self.stop_users_of(name);
         self.event("volume.renamed", &to, &format!("it was {name}"));
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     fn why_not_renamed(&self, name: &str, to: &str) -> Option<String> {
-        let project = Project::of(name);
+        let project = ProjectName::of(name);
         let merges = || self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
         let is_arriving = |name: &str| self.given_up_volumes().any(|new| new.name == name && new.import.is_some() && !new.is_over);
         let is_busy = |name: &&str| is_arriving(name) || merges().any(|merge| merge.from == *name || merge.into == *name);

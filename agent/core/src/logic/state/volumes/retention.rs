@@ -2,10 +2,10 @@
 //!
 //! A copy first leaves the state's list, so that no restore can choose it. Then the leader prunes its repository.
 
-use crate::logic::state::{State, apply::Outcome};
+use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::{ids::NodeId, units::utc},
-    volumes::copies::{EarlierCopy, Pruning, Repository, Retention},
+    volumes::copies::{EarlierCopy, PruneState, Repository, Retention},
 };
 use std::collections::BTreeSet;
 
@@ -103,14 +103,16 @@ impl State {
         steps.min_by_key(|(_, spare)| spare[0].at_ms)
     }
 
-    pub(super) fn delete_copies_for_room(&mut self, node: NodeId) -> Outcome {
-        let Some((number, spare)) = self.spare_copies(node) else { return Outcome::refused("stale", "no copy may be deleted".into()) };
+    pub(super) fn delete_copies_for_room(&mut self, node: NodeId) -> CommandOutcome {
+        let Some((number, spare)) = self.spare_copies(node) else {
+            return CommandOutcome::refused("stale", "no copy may be deleted".into());
+        };
         let name = self.repository(number).map(|copies| copies.volume_name().to_owned()).unwrap_or_default();
         let (node, newest) = (self.nodes.get(&node).map_or("", |node| &node.name), utc(spare[spare.len() - 1].at_ms));
         let text = format!("those up to {newest}, because the disk of {node} is short of room");
         self.unlist(number, &spare);
         self.event("volume.copies_deleted", &name, &text);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     fn unlist(&mut self, number: u64, spare: &[EarlierCopy]) {
@@ -123,9 +125,9 @@ impl State {
         }
     }
 
-    pub(super) fn pruned(&mut self, number: u64, round: u64) -> Outcome {
+    pub(super) fn pruned(&mut self, number: u64, round: u64) -> CommandOutcome {
         self.change_repository(number).and_then(|copies| copies.pruning.take_if(|pruning| pruning.round == round));
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// What the pruning of this repository deletes.
@@ -142,7 +144,8 @@ impl State {
 /// `None`: only the data that no copy needs goes, such as that of a failed one.
 pub(super) fn ask_for_pruning(copies: &mut Repository, up_to: Option<EarlierCopy>) {
     let before = copies.pruning.unwrap_or_default();
-    copies.pruning = Some(Pruning { round: before.round + 1, up_to: up_to.into_iter().chain(before.up_to).max_by_key(|copy| copy.at_ms) });
+    copies.pruning =
+        Some(PruneState { round: before.round + 1, up_to: up_to.into_iter().chain(before.up_to).max_by_key(|copy| copy.at_ms) });
 }
 
 /// The newest of these times that lies `age_ms` before the last one. A gap counts as at most `gap_ms`, so that neither a long time without

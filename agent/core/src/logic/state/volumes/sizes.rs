@@ -1,7 +1,7 @@
 //! The sizes of volumes. A node applies a volume's size limit before a task starts. So if the size changes, the tasks that use the volume
 //! must be replaced.
 
-use crate::logic::state::{State, services::declarations::Cause};
+use crate::logic::state::{State, services::declarations::VersionCause};
 use disco_model::services::{service_record::Rollout, task::TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ impl State {
                 service.last_completed = Some(service.version);
             }
             // Replace the tasks through an update, because an update reports whether the new tasks start.
-            self.replace_tasks(name, "the size of its volume has changed", Cause::Restart);
+            self.replace_tasks(name, "the size of its volume has changed", VersionCause::Restart);
         }
     }
 }

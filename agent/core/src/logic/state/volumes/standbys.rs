@@ -3,30 +3,30 @@
 //!
 //! A standby has the number of a volume, but only an unfinished folder. When the volume's node is lost, the restore fills that number.
 
-use crate::logic::state::{State, apply::Outcome, events::bounded};
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::{
         ids::NodeId,
         limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     },
-    refusal::Reason,
+    refusal::RefusalReason,
     volumes::{
-        copies::{CopyRecord, Standby},
-        volume::{GivenUpVolume, VolumeRecord},
+        copies::{CopyRecord, StandbyCopy},
+        volume::{TrashedVolume, VolumeRecord},
     },
 };
 
 impl State {
     /// Each standby, with the number of the volume for which it stands by.
-    pub fn standbys(&self) -> impl Iterator<Item = (u64, &Standby)> {
+    pub fn standbys(&self) -> impl Iterator<Item = (u64, &StandbyCopy)> {
         self.volumes.iter().flat_map(|volumes| volumes.standbys.iter().flatten()).map(|(volume, standby)| (*volume, standby))
     }
 
-    pub fn standby_of(&self, volume: u64) -> Option<&Standby> {
+    pub fn standby_of(&self, volume: u64) -> Option<&StandbyCopy> {
         self.volumes.as_ref()?.standbys.as_ref()?.get(&volume)
     }
 
-    pub fn standby_by_number(&self, number: u64) -> Option<(u64, &Standby)> {
+    pub fn standby_by_number(&self, number: u64) -> Option<(u64, &StandbyCopy)> {
         self.standbys().find(|(_, standby)| standby.number == number)
     }
 
@@ -37,18 +37,20 @@ impl State {
     }
 
     /// Like `copy_for_loss`, but only if the standby has not unpacked that copy yet.
-    pub fn standby_lacks(&self, standby: &Standby) -> Option<(u64, &CopyRecord)> {
+    pub fn standby_lacks(&self, standby: &StandbyCopy) -> Option<(u64, &CopyRecord)> {
         self.copy_for_loss(self.volume(&standby.name)?).filter(|(_, copy)| standby.snapshot.as_ref() != Some(&copy.snapshot))
     }
 
-    pub(super) fn set_standby(&mut self, name: &str, node: Option<NodeId>) -> Outcome {
-        let Some(volume) = self.volume(name) else { return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) }) };
+    pub(super) fn set_standby(&mut self, name: &str, node: Option<NodeId>) -> CommandOutcome {
+        let Some(volume) = self.volume(name) else {
+            return CommandOutcome::because(RefusalReason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+        };
         let Some(node) = node else {
             self.end_standby(volume.number);
-            return Outcome::Done;
+            return CommandOutcome::Done;
         };
         if node == volume.node || !self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) {
-            return Outcome::refused("stale", format!("node {node} cannot stand by"));
+            return CommandOutcome::refused("stale", format!("node {node} cannot stand by"));
         }
         let parts = self.used_with(name, volume.node).into_iter().map(|(name, volume)| (name.to_owned(), volume.number));
         let parts: Vec<_> = parts.filter(|(_, volume)| self.standby_of(*volume).is_none_or(|standby| standby.node != node)).collect();
@@ -58,13 +60,13 @@ impl State {
             let volumes = self.volumes.get_or_insert_default();
             volumes.last += 1;
             let (number, changed_ms) = (volumes.last, self.stamp_ms);
-            let standby = Standby { number, node, name, snapshot: None, failures, problem: String::new(), changed_ms };
+            let standby = StandbyCopy { number, node, name, snapshot: None, failures, problem: String::new(), changed_ms };
             volumes.standbys.get_or_insert_default().insert(volume, standby);
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(super) fn standby_unpacked(&mut self, number: u64, snapshot: String, problem: &str) -> Outcome {
+    pub(super) fn standby_unpacked(&mut self, number: u64, snapshot: String, problem: &str) -> CommandOutcome {
         let mut all = self.volumes.iter_mut().flat_map(|volumes| volumes.standbys.iter_mut().flatten());
         if let Some((_, standby)) = all.find(|(_, standby)| standby.number == number) {
             (standby.problem, standby.changed_ms) = (bounded(problem, EVENT_TEXT_BYTES_MAX), self.stamp_ms);
@@ -74,7 +76,7 @@ impl State {
                 standby.failures = standby.failures.saturating_add(1);
             }
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Lets the restore that was just prepared with this number fill the standby's folder instead, if that is on the same node. Returns the
@@ -94,7 +96,7 @@ impl State {
 
     /// Ends the standbys whose volume was removed, replaced or renamed, and those of removed nodes.
     pub(super) fn check_standbys(&mut self) {
-        let is_needed = |(volume, standby): &(u64, &Standby)| {
+        let is_needed = |(volume, standby): &(u64, &StandbyCopy)| {
             self.volume(&standby.name).is_some_and(|named| named.number == *volume) && self.nodes.contains_key(&standby.node)
         };
         let needless: Vec<u64> = self.standbys().filter(|one| !is_needed(one)).map(|(volume, _)| volume).collect();
@@ -107,7 +109,7 @@ impl State {
             let Some(folder) = self.take_standby(volume) else { continue };
             let why = format!("the cluster was recovered; if {}.{} had taken over, it has newer data", folder.name, folder.record.number);
             self.event("volume.not_restored", &folder.name, &why);
-            self.volumes.get_or_insert_default().given_up.insert(folder.record.number, GivenUpVolume { stays: true, ..folder });
+            self.volumes.get_or_insert_default().given_up.insert(folder.record.number, TrashedVolume { stays: true, ..folder });
         }
     }
 
@@ -115,13 +117,13 @@ impl State {
     fn end_standby(&mut self, volume: u64) {
         if let Some(folder) = self.take_standby(volume).filter(|folder| self.nodes.contains_key(&folder.record.node)) {
             let number = folder.record.number;
-            self.volumes.get_or_insert_default().given_up.insert(number, GivenUpVolume { is_over: true, import: Some(number), ..folder });
+            self.volumes.get_or_insert_default().given_up.insert(number, TrashedVolume { is_over: true, import: Some(number), ..folder });
         }
     }
 
-    fn take_standby(&mut self, volume: u64) -> Option<GivenUpVolume> {
-        let Standby { number, node, name, .. } = self.volumes.as_mut()?.standbys.as_mut()?.remove(&volume)?;
+    fn take_standby(&mut self, volume: u64) -> Option<TrashedVolume> {
+        let StandbyCopy { number, node, name, .. } = self.volumes.as_mut()?.standbys.as_mut()?.remove(&volume)?;
         let record = VolumeRecord { is_filled: Some(true), ..VolumeRecord::new(node, self.stamp_ms, number) };
-        Some(GivenUpVolume::new(name, record, self.stamp_ms))
+        Some(TrashedVolume::new(name, record, self.stamp_ms))
     }
 }

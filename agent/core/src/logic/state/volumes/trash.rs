@@ -7,21 +7,21 @@
 use super::image_history::writers_until;
 use crate::logic::{
     kinds,
-    state::{State, apply::Outcome, events::bounded},
+    state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
     base::{
         ids::NodeId,
         limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     },
-    projects::project::Project,
-    refusal::Reason,
+    projects::project::ProjectName,
+    refusal::RefusalReason,
     services::service::is_name,
-    volumes::volume::{GivenUpVolume, VolumeChange, VolumeRecord},
+    volumes::volume::{TrashedVolume, VolumeChange, VolumeRecord},
 };
 
 impl State {
-    pub(in crate::logic::state) fn change_volume(&mut self, change: VolumeChange) -> Outcome {
+    pub(in crate::logic::state) fn change_volume(&mut self, change: VolumeChange) -> CommandOutcome {
         let outcome = match change {
             VolumeChange::Remove { name, used } => self.volume_remove(&name, used),
             VolumeChange::Restore { number, replace, import } => self.volume_restore(number, replace, import),
@@ -61,34 +61,34 @@ impl State {
         outcome
     }
 
-    pub fn given_up_volumes(&self) -> impl Iterator<Item = &GivenUpVolume> {
+    pub fn given_up_volumes(&self) -> impl Iterator<Item = &TrashedVolume> {
         self.volumes.iter().flat_map(|volumes| volumes.given_up.values())
     }
 
-    pub(super) fn given_up_volume(&self, number: u64) -> Result<&GivenUpVolume, Outcome> {
+    pub(super) fn given_up_volume(&self, number: u64) -> Result<&TrashedVolume, CommandOutcome> {
         let volume = self.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).filter(|volume| !volume.is_over);
-        volume.ok_or_else(|| Outcome::because(Reason::NoGivenUpVolume { number }))
+        volume.ok_or_else(|| CommandOutcome::because(RefusalReason::NoGivenUpVolume { number }))
     }
 
     /// Turns the volume `name` into a given-up volume. Stops all tasks that use the volume, because its data may be deleted.
     ///
     /// # Errors
     /// There are too many given-up volumes.
-    pub(super) fn give_up_volume(&mut self, name: &str) -> Result<(), Outcome> {
+    pub(super) fn give_up_volume(&mut self, name: &str) -> Result<(), CommandOutcome> {
         let volumes_max = self.capacity().volumes;
         let since_ms = self.stamp_ms;
         let Some(volumes) = &mut self.volumes else { return Ok(()) };
         // A name that begins with `/` is a folder that belongs to the node. Only its record is removed, and its data is not deleted.
         if !name.starts_with('/') && volumes.given_up.len() >= volumes_max {
             let remedy = "`disco volume rm NAME.NUMBER` deletes the data of one";
-            return Err(Outcome::refused("limit", format!("the data of {volumes_max} given-up volumes is still there: {remedy}")));
+            return Err(CommandOutcome::refused("limit", format!("the data of {volumes_max} given-up volumes is still there: {remedy}")));
         }
         // In a restored cluster, a volume may still be on a node of the old cluster. Then there is no data to keep.
         if let Some(record) = volumes.by_name.remove(name)
             && !name.starts_with('/')
             && (self.nodes.contains_key(&record.node) || volumes.disks.contains_key(&record.number))
         {
-            let volume = GivenUpVolume::new(name.to_owned(), record, since_ms);
+            let volume = TrashedVolume::new(name.to_owned(), record, since_ms);
             volumes.given_up.insert(volume.record.number, volume);
         }
         self.stop_users_of(name);
@@ -104,25 +104,25 @@ impl State {
     }
 
     /// Restores a given-up volume. If another volume has the same name, `replace` must be set, and that other volume is given up.
-    pub(super) fn volume_restore(&mut self, number: u64, replace: bool, import: Option<u64>) -> Outcome {
+    pub(super) fn volume_restore(&mut self, number: u64, replace: bool, import: Option<u64>) -> CommandOutcome {
         let volume = match self.given_up_volume(number) {
             Ok(volume) => volume.clone(),
             Err(refused) => return refused,
         };
-        let GivenUpVolume { name, mut record, .. } = volume;
+        let TrashedVolume { name, mut record, .. } = volume;
         // A person who chooses this data has seen what it lacks.
         record.dropped.take_if(|_| import.is_none());
         if volume.import != import || self.moving().is_some_and(|moving| moving.parts.iter().any(|part| part.new == number)) {
-            return Outcome::refused("stale", format!("the import of volume {name} has not ended: import it again"));
+            return CommandOutcome::refused("stale", format!("the import of volume {name} has not ended: import it again"));
         }
         match self.nodes.get(&record.node) {
             Some(node) if !self.is_leaving(node) => {}
             _ if self.disk(number).is_some() => {}
-            _ => return Outcome::refused("stale", format!("the node of volume {name} leaves the cluster")),
+            _ => return CommandOutcome::refused("stale", format!("the node of volume {name} leaves the cluster")),
         }
         if self.declared_disk(&name).is_some() && self.disk(number).is_none() {
             let remedy = "remove `disk` and the volume's services from cluster.js, apply, and restore again";
-            return Outcome::refused(
+            return CommandOutcome::refused(
                 "invalid",
                 format!("this data of volume {name} is on a node, but the volume now has a `disk`: {remedy}"),
             );
@@ -135,7 +135,7 @@ impl State {
         record.former_names = self.volume(&name).and_then(|present| present.former_names.clone()).or(record.former_names);
         if present.is_some() {
             if !replace {
-                return Outcome::refused("taken", format!("there is another volume {name}, which would be given up"));
+                return CommandOutcome::refused("taken", format!("there is another volume {name}, which would be given up"));
             }
             if let Err(refused) = self.give_up_volume(&name) {
                 return refused;
@@ -157,53 +157,53 @@ impl State {
             self.volume_copy(&name, None, true);
         }
         self.event(if import.is_some() { "volume.created" } else { "volume.restored" }, &name, "");
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Prepares a volume whose data will arrive at `node`.
-    fn volume_import(&mut self, name: String, node: NodeId, import: u64, replace: bool) -> Outcome {
+    fn volume_import(&mut self, name: String, node: NodeId, import: u64, replace: bool) -> CommandOutcome {
         if self.volume(&name).is_some() && !replace {
             let name = bounded(&name, NAME_BYTES_MAX);
-            return Outcome::because(Reason::VolumeExists { volume: name.to_owned() });
+            return CommandOutcome::because(RefusalReason::VolumeExists { volume: name.to_owned() });
         }
-        self.new_volume(name, node, import).map_or_else(|refused| refused, |_| Outcome::Done)
+        self.new_volume(name, node, import).map_or_else(|refused| refused, |_| CommandOutcome::Done)
     }
 
     /// Records a volume that has no data and no name yet.
-    pub(super) fn new_volume(&mut self, name: String, node: NodeId, import: u64) -> Result<&mut GivenUpVolume, Outcome> {
+    pub(super) fn new_volume(&mut self, name: String, node: NodeId, import: u64) -> Result<&mut TrashedVolume, CommandOutcome> {
         let volumes_max = self.capacity().volumes;
-        let project = Project::of(&name);
+        let project = ProjectName::of(&name);
         if !is_name(&project.short_name(&name)) || (name.starts_with('/') && self.allows(kinds::HISTORY)) {
             let name = bounded(&name, NAME_BYTES_MAX);
             let why = format!("a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{name}`");
-            return Err(Outcome::refused("invalid", why));
+            return Err(CommandOutcome::refused("invalid", why));
         }
         if !self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) {
-            return Err(Outcome::refused("stale", format!("node {node} takes no tasks")));
+            return Err(CommandOutcome::refused("stale", format!("node {node} takes no tasks")));
         }
         if self.declared_disk(&name).is_some() {
-            self.check_takes_disks(node, 1).map_err(|why| Outcome::refused("invalid", why))?;
+            self.check_takes_disks(node, 1).map_err(|why| CommandOutcome::refused("invalid", why))?;
         }
         self.open_project(&project)?;
         let (since_ms, is_filled) = (self.stamp_ms, self.filled_mark());
         let volumes = self.volumes.get_or_insert_default();
         if volumes.by_name.len().max(volumes.given_up.len()) >= volumes_max {
-            return Err(Outcome::refused("limit", self.too_many_volumes()));
+            return Err(CommandOutcome::refused("limit", self.too_many_volumes()));
         }
         volumes.last += 1;
         let number = volumes.last;
         self.add_disk(&name, number, node);
         let record = VolumeRecord { is_filled, ..VolumeRecord::new(node, since_ms, number) };
-        let volume = GivenUpVolume { import: Some(import), ..GivenUpVolume::new(name, record, since_ms) };
+        let volume = TrashedVolume { import: Some(import), ..TrashedVolume::new(name, record, since_ms) };
         Ok(self.volumes.get_or_insert_default().given_up.entry(number).or_insert(volume))
     }
 
     /// Marks a given-up volume for deletion. From now on the volume cannot be restored, and the leader tells the node to delete the data.
     /// `early` is true if a user asked for the deletion before the retention time has passed.
-    fn volume_delete(&mut self, number: u64, early: bool) -> Outcome {
+    fn volume_delete(&mut self, number: u64, early: bool) -> CommandOutcome {
         match self.given_up_volume(number) {
             Ok(volume) if !early && volume.deleted_ms().is_none_or(|at| self.stamp_ms < at) => {
-                return Outcome::refused("stale", format!("the data of volume {} must stay for some more time", volume.name));
+                return CommandOutcome::refused("stale", format!("the data of volume {} must stay for some more time", volume.name));
             }
             Ok(_) => {}
             Err(refused) => return refused,
@@ -212,12 +212,12 @@ impl State {
             volume.is_over = true;
         }
         self.forget_dropped_writes(|_, dropped| early && dropped.volume == number);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Removes the record of a volume or a repository after its node has deleted the data.
-    fn volume_forget(&mut self, number: u64) -> Outcome {
-        let Some(volumes) = &mut self.volumes else { return Outcome::Done };
+    fn volume_forget(&mut self, number: u64) -> CommandOutcome {
+        let Some(volumes) = &mut self.volumes else { return CommandOutcome::Done };
         volumes.repositories.retain(|known, repository| *known != number || !repository.is_over);
         if volumes.given_up.get(&number).is_some_and(|volume| volume.is_over)
             && let Some(volume) = volumes.given_up.remove(&number)
@@ -230,7 +230,7 @@ impl State {
                 self.event("volume.deleted", &volume.name, "");
             }
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Forgets all given-up volumes and copies on a removed node, because their data is lost with the node.
@@ -239,8 +239,8 @@ impl State {
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));
         volumes.zones.remove(&node);
-        let is_gone = |number: &u64, volume: &mut GivenUpVolume| volume.record.node == node && !volumes.disks.contains_key(number);
-        let gone: Vec<(u64, GivenUpVolume)> = volumes.given_up.extract_if(.., is_gone).collect();
+        let is_gone = |number: &u64, volume: &mut TrashedVolume| volume.record.node == node && !volumes.disks.contains_key(number);
+        let gone: Vec<(u64, TrashedVolume)> = volumes.given_up.extract_if(.., is_gone).collect();
         // A disk outlives the node, so its record stays until the provider has deleted it. But no data can arrive any more.
         let with_disks = volumes.given_up.values_mut().filter(|volume| volume.record.node == node);
         with_disks.for_each(|volume| volume.is_over |= volume.import.is_some());

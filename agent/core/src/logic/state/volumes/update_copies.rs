@@ -12,7 +12,7 @@ use disco_model::{
         service_record::Rollout,
     },
     volumes::{
-        backup_options::{Backup, Backups},
+        backup_options::{BackupOptions, VolumeBackupOptions},
         copies::{EarlierCopy, Repository},
         update_copy::{UpdateCopy, UpdateCopyStep},
     },
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 /// What happens to a volume before an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Prospect {
+pub(crate) enum UpdateCopyPlan {
     /// It is copied, or the update stops.
     Promised,
     /// Its first copy is tried. Only its node knows whether that is large.
@@ -37,7 +37,12 @@ pub(crate) enum Prospect {
 
 impl State {
     /// The volumes with data that the service would write with another image than before. `options` are those that will be in force.
-    pub(crate) fn prospects<'a>(&self, name: &str, spec: &'a ServiceSpec, options: Option<&Backups>) -> Vec<(&'a str, Prospect)> {
+    pub(crate) fn prospects<'a>(
+        &self,
+        name: &str,
+        spec: &'a ServiceSpec,
+        options: Option<&BackupOptions>,
+    ) -> Vec<(&'a str, UpdateCopyPlan)> {
         let Some(container) = spec.container.as_ref().filter(|_| self.allows(kinds::UPDATE_COPIES) && single_of(name).is_none()) else {
             return Vec::new();
         };
@@ -50,32 +55,32 @@ impl State {
         let is_known = |volume| ran.is_some_and(|old| has_image(old, &container.image) && old.written().contains(volume));
         let may_stop = service.is_some_and(|old| old.roll == Rollout::Done || old.last_completed.is_some()) && spec.schedule.is_none();
         let prospect = |volume: &'a str| match self.prospect(volume, options)? {
-            Prospect::Promised if !may_stop => Some((volume, Prospect::Tried)),
+            UpdateCopyPlan::Promised if !may_stop => Some((volume, UpdateCopyPlan::Tried)),
             prospect => Some((volume, prospect)),
         };
         spec.written().into_iter().filter(|volume| !is_known(*volume)).filter_map(prospect).collect()
     }
 
-    fn prospect(&self, name: &str, options: Option<&Backups>) -> Option<Prospect> {
+    fn prospect(&self, name: &str, options: Option<&BackupOptions>) -> Option<UpdateCopyPlan> {
         let volume = self.volume(name).filter(|volume| volume.is_filled == Some(true))?;
-        if options.map_or(Backup::usual(name), |options| options.of(name)).every_ms.is_none() {
-            return Some(Prospect::Off);
+        if options.map_or(VolumeBackupOptions::usual(name), |options| options.of(name)).every_ms.is_none() {
+            return Some(UpdateCopyPlan::Off);
         }
         if !self.is_present(volume.node) || !self.is_usable(volume.number) {
-            return Some(Prospect::NodeAway);
+            return Some(UpdateCopyPlan::NodeAway);
         }
         let keeper = self.keeper_with(options, volume).filter(|keeper| self.has_repository_for(volume, keeper));
-        let Some(keeper) = keeper else { return Some(Prospect::NoPlace) };
+        let Some(keeper) = keeper else { return Some(UpdateCopyPlan::NoPlace) };
         let open = self.open_repository(volume, &keeper).and_then(|number| self.repository(number));
         let is_whole = open.is_none_or(|copies| copies.newest.is_none());
         let copies = self.repositories_of(volume.number).filter_map(|(_, copies)| copies.newest.as_ref());
         Some(match copies.max_by_key(|copy| copy.at_ms) {
             // A person has begun this first copy, so it has no limit.
-            None if open.is_some_and(|copies| copies.is_due && !copies.is_planned) => Prospect::Large,
-            None => Prospect::First,
-            Some(copy) if is_whole && copy.bytes > COPY_UNASKED_BYTES_MAX => Prospect::Large,
-            Some(_) if self.last_tried(volume).is_some_and(|last| last.failures > 0) => Prospect::Tried,
-            Some(_) => Prospect::Promised,
+            None if open.is_some_and(|copies| copies.is_due && !copies.is_planned) => UpdateCopyPlan::Large,
+            None => UpdateCopyPlan::First,
+            Some(copy) if is_whole && copy.bytes > COPY_UNASKED_BYTES_MAX => UpdateCopyPlan::Large,
+            Some(_) if self.last_tried(volume).is_some_and(|last| last.failures > 0) => UpdateCopyPlan::Tried,
+            Some(_) => UpdateCopyPlan::Promised,
         })
     }
 
@@ -90,13 +95,13 @@ impl State {
         let mut copies: Vec<UpdateCopy> = before.iter().filter(is_used).cloned().collect();
         copies.iter_mut().for_each(|copy| copy.is_promised &= copy.is_awaited());
         for (volume, prospect) in self.prospects(name, spec, self.backups_of(name)) {
-            if matches!(prospect, Prospect::Promised | Prospect::First | Prospect::Tried) {
+            if matches!(prospect, UpdateCopyPlan::Promised | UpdateCopyPlan::First | UpdateCopyPlan::Tried) {
                 self.volume_copy(volume, None, true);
                 let earlier = before.iter().find(|copy| copy.volume == volume).and_then(|copy| match is_unfinished {
                     true => copy.earlier.or(copy.copy),
                     false => copy.copy.filter(|_| goes_back),
                 });
-                let (step, is_promised) = (UpdateCopyStep::Asked(self.stamp_ms), prospect == Prospect::Promised);
+                let (step, is_promised) = (UpdateCopyStep::Asked(self.stamp_ms), prospect == UpdateCopyPlan::Promised);
                 copies.retain(|copy| copy.volume != volume);
                 copies.push(UpdateCopy { volume: volume.to_owned(), step, is_promised, copy: None, earlier });
             }

@@ -1,11 +1,11 @@
 //! Reads and deletes the connections that the kernel tracks in this thread's network (linux/netfilter/nfnetlink_conntrack.h).
 
-use super::{super::tables::Door, policy::Call};
+use super::{super::tables::PortMapping, policy::TrackedConnection};
 use crate::container::netlink::{
     socket,
     socket::{Attributes, Message, find},
 };
-use disco_model::network::table::Address;
+use disco_model::network::table::Ipv4Address;
 use rustix::net::netlink::NETFILTER;
 use std::{
     io,
@@ -67,10 +67,10 @@ impl Connection {
     }
 
     /// `None` for IPv6.
-    pub(super) fn call(&self) -> Option<Call> {
-        let address = |end: SocketAddr| if let IpAddr::V4(ip) = end.ip() { Some(Address::from(ip)) } else { None };
+    pub(super) fn call(&self) -> Option<TrackedConnection> {
+        let address = |end: SocketAddr| if let IpAddr::V4(ip) = end.ip() { Some(Ipv4Address::from(ip)) } else { None };
         let [(caller, asked), (target, _)] = self.ends;
-        Some(Call { caller: address(caller)?, asked: address(asked)?, target: address(target)?, can_move: self.can_move() })
+        Some(TrackedConnection { caller: address(caller)?, asked: address(asked)?, target: address(target)?, can_move: self.can_move() })
     }
 }
 
@@ -99,13 +99,13 @@ pub(super) fn forget(mut is_meant: impl FnMut(&Connection) -> bool) -> io::Resul
 }
 
 /// Lets the connections to these ports choose their way anew, as far as they can. `is_own`: whether an address is one of this network.
-pub(super) fn forget_movable(doors: &[&Door], is_own: impl Fn(IpAddr) -> bool) -> io::Result<()> {
+pub(super) fn forget_movable(doors: &[&PortMapping], is_own: impl Fn(IpAddr) -> bool) -> io::Result<()> {
     if doors.is_empty() {
         return Ok(());
     }
     forget(|connection| {
         let asked = connection.ends[0].1;
-        let is_for = |door: &&Door| door.port == asked.port() && door.udp == connection.tcp_state.is_none();
+        let is_for = |door: &&PortMapping| door.port == asked.port() && door.udp == connection.tcp_state.is_none();
         connection.can_move() && doors.iter().any(is_for) && is_own(asked.ip())
     })
 }

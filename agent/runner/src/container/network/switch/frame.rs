@@ -3,7 +3,7 @@
 use super::{
     super::{
         firewall, tables, veth,
-        veth::{GATEWAY, GATEWAY_6, Link, name_of},
+        veth::{GATEWAY, GATEWAY_6, HostInterface, name_of},
     },
     INTERNAL, NODES, TASKS, rules, traffic,
 };
@@ -17,7 +17,7 @@ use disco_model::{
     base::codec,
     network::{
         network_options::NetworkOptions,
-        table::{Address, BLOCKS, NAME_SERVER},
+        table::{BLOCKS, Ipv4Address, NAME_SERVER},
     },
 };
 use disco_os::{machine, process, syscall};
@@ -82,13 +82,13 @@ struct Record {
     boot: String,
     /// The switch's address as the machine sees it, and the index of the machine's interface.
     #[n(3)]
-    uplink: (Address, u32),
+    uplink: (Ipv4Address, u32),
     #[n(4)]
     has_ipv6: bool,
     #[n(5)]
     has_tun: bool,
     #[n(6)]
-    own: Address,
+    own: Ipv4Address,
 }
 
 impl Record {
@@ -109,9 +109,9 @@ impl Record {
         Path::new(MOUNTS).join(self.name())
     }
 
-    fn uplink(&self) -> Link {
+    fn uplink(&self) -> HostInterface {
         let [first, second, third, fourth] = self.uplink.0.ip().octets();
-        Link::new([first, second], u16::from_be_bytes([third, fourth]), self.has_ipv6)
+        HostInterface::new([first, second], u16::from_be_bytes([third, fourth]), self.has_ipv6)
     }
 
     fn is_connected(&self) -> bool {
@@ -120,28 +120,29 @@ impl Record {
     }
 }
 
-pub(super) struct Frame {
+pub(super) struct SwitchNamespace {
     pub network: File,
     record: Record,
 }
 
-impl Frame {
+impl SwitchNamespace {
     /// The switch that an earlier runner has left, if it is whole. `folder`: the runner's.
-    pub(super) fn find(folder: &Path) -> Option<Frame> {
+    pub(super) fn find(folder: &Path) -> Option<SwitchNamespace> {
         let record = Record::read(folder).filter(Record::is_connected)?;
         let network = File::open(record.mount()).ok()?;
-        inside(&network, || Ok(())).ok().map(|()| Frame { network, record })
+        inside(&network, || Ok(())).ok().map(|()| SwitchNamespace { network, record })
     }
 
     /// Makes a switch that lets no container call another yet. `host`: the node's address on its machine.
-    pub(super) fn make(folder: &Path, own: Address, host: IpAddr) -> io::Result<Frame> {
+    pub(super) fn make(folder: &Path, own: Ipv4Address, host: IpAddr) -> io::Result<SwitchNamespace> {
         remove(folder);
         let network = on_own_thread(|| syscall::new_network_namespace().and_then(|()| File::open("/proc/thread-self/ns/net")))?;
         let (id, [first, second, ..]) = (RandomState::new().hash_one(folder), own.ip().octets());
         let numbers = BLOCKS.end as u16..=u16::MAX;
         // Begin anywhere, so that a new switch does not meet rules that a killed node has left.
         let numbers = numbers.clone().cycle().skip(id as usize % numbers.len()).take(numbers.len());
-        let link = Link::connect(&network, [first, second], numbers, host).map_err(|error| io::Error::other(String::from(error)))?;
+        let link =
+            HostInterface::connect(&network, [first, second], numbers, host).map_err(|error| io::Error::other(String::from(error)))?;
         let has_tun = inside(&network, || set_up(link, own))?;
         let (uplink, has_ipv6) = ((link.address.into(), index_of(&name_of(link.number))?), link.address_6.is_some());
         let record = Record { id, folder: fs::metadata(folder)?.ino(), boot: process::boot()?, uplink, has_ipv6, has_tun, own };
@@ -155,7 +156,7 @@ impl Frame {
             log::warn!("cannot mount the switch in {MOUNTS}, so connections of containers may break when the runner restarts: {error}");
         }
         size_table_of_connections();
-        Ok(Frame { network, record })
+        Ok(SwitchNamespace { network, record })
     }
 
     /// The name of its tables on the machine.
@@ -163,7 +164,7 @@ impl Frame {
         self.record.name()
     }
 
-    pub(super) fn uplink(&self) -> Link {
+    pub(super) fn uplink(&self) -> HostInterface {
         self.record.uplink()
     }
 
@@ -171,11 +172,11 @@ impl Frame {
         self.record.has_tun
     }
 
-    pub(super) fn own(&self) -> Address {
+    pub(super) fn own(&self) -> Ipv4Address {
         self.record.own
     }
 
-    pub(super) fn set_own(&mut self, folder: &Path, own: Address) -> io::Result<()> {
+    pub(super) fn set_own(&mut self, folder: &Path, own: Ipv4Address) -> io::Result<()> {
         if own == self.own() {
             return Ok(());
         }
@@ -190,12 +191,12 @@ impl Frame {
     }
 
     /// A container's second address, if the node needs IPv6. It serves only for the way out and for ports of the node.
-    pub(super) fn address_6(&self, address: Address) -> Option<Ipv6Addr> {
+    pub(super) fn address_6(&self, address: Ipv4Address) -> Option<Ipv6Addr> {
         self.record.has_ipv6.then(|| Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 1, 0, 0, (address.0 >> 16) as u16, address.0 as u16))
     }
 
     /// Connects the network `container`, in place of any earlier connection. `pid` makes the name of the interface unique.
-    pub(super) fn plug_in(&self, container: &File, pid: u32, address: Address, options: &NetworkOptions) -> io::Result<()> {
+    pub(super) fn plug_in(&self, container: &File, pid: u32, address: Ipv4Address, options: &NetworkOptions) -> io::Result<()> {
         let (name, address_6) = (format!("{}{pid}", if options.internal { INTERNAL } else { TASKS }), self.address_6(address));
         if address_6.is_some() && options.mtu.is_some_and(|mtu| mtu < MTU_MIN_6) {
             return Err(io::Error::other(format!("this node uses IPv6, so `mtu` must be at least {MTU_MIN_6}")));
@@ -237,7 +238,7 @@ pub(crate) fn remove(folder: &Path) {
 }
 
 /// Runs in the new namespace. Returns whether it has got a TUN device.
-fn set_up(uplink: Link, own: Address) -> io::Result<bool> {
+fn set_up(uplink: HostInterface, own: Ipv4Address) -> io::Result<bool> {
     // The rules come first, because they load the module that has the settings for connections.
     rules::close(own)?;
     for interface in ["all", "default", "eth0"] {
@@ -268,7 +269,7 @@ fn set_up(uplink: Link, own: Address) -> io::Result<bool> {
     Ok(tun.is_ok())
 }
 
-fn take_address(own: Address) -> io::Result<()> {
+fn take_address(own: Ipv4Address) -> io::Result<()> {
     ask(None, &[routes::address(LOOPBACK, own.ip().into()), routes::route_to_range(index_of(NODES).ok(), own.ip())])
 }
 

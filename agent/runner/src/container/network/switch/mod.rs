@@ -15,8 +15,8 @@ mod traffic;
 
 pub(crate) use frame::remove;
 
-use self::{frame::Frame, policy::Policy, port_mappings::Lead};
-use super::tables::{Callers, Door};
+use self::{frame::SwitchNamespace, policy::Policy, port_mappings::PortForward};
+use super::tables::{AllowedSources, PortMapping};
 use crate::container::netlink::{
     namespace::{abort, inside, network_of},
     routes,
@@ -26,8 +26,8 @@ use disco_model::{
     base::address_range::AddressRange,
     network::{
         network_options::NetworkOptions,
-        switch::{ForwardedPort, SwitchOrder, Traffic},
-        table::Address,
+        switch::{ConnectionCounts, ForwardedPort, SwitchOrder},
+        table::Ipv4Address,
     },
     services::task::TaskNumber,
 };
@@ -49,22 +49,22 @@ const INTERNAL: &str = "task-in";
 const PROXY_PORT: u16 = 1;
 
 /// A container in the switch.
-pub(in crate::container) struct Plug {
+pub(in crate::container) struct SwitchPort {
     pub pid: u32,
-    pub address: Address,
-    pub doors: Vec<Door>,
+    pub address: Ipv4Address,
+    pub doors: Vec<PortMapping>,
 }
 
 #[derive(Clone)]
-pub(crate) struct SharedSwitch(Arc<Mutex<Switch>>, Trouble);
+pub(crate) struct SharedSwitch(Arc<Mutex<Switch>>, SwitchProblem);
 
 /// What keeps the containers from the network. It has its own lock, because work on the switch can take seconds.
-type Trouble = Arc<Mutex<Option<String>>>;
+type SwitchProblem = Arc<Mutex<Option<String>>>;
 
 impl SharedSwitch {
     /// `folder`: the runner's.
     pub(crate) fn find(folder: PathBuf) -> SharedSwitch {
-        let (frame, trouble) = (Frame::find(&folder), Trouble::default());
+        let (frame, trouble) = (SwitchNamespace::find(&folder), SwitchProblem::default());
         let switch = Switch { folder, is_inherited: frame.is_some(), frame, trouble: trouble.clone(), ..Switch::default() };
         SharedSwitch(Arc::new(Mutex::new(switch)), trouble)
     }
@@ -88,21 +88,21 @@ impl SharedSwitch {
 pub(crate) struct Switch {
     /// The runner's.
     folder: PathBuf,
-    frame: Option<Frame>,
+    frame: Option<SwitchNamespace>,
     /// An earlier runner has made the frame, so its containers are connected.
     is_inherited: bool,
-    plugs: BTreeMap<TaskNumber, Plug>,
+    plugs: BTreeMap<TaskNumber, SwitchPort>,
     /// The addresses of ended containers. The kernel keeps such a network, with its route, until its last data is sent.
-    left: BTreeSet<Address>,
+    left: BTreeSet<Ipv4Address>,
     policy: Policy,
-    forwarded: Vec<Lead>,
+    forwarded: Vec<PortForward>,
     /// What the rules have. `None`: not known.
-    leads: Option<Vec<Lead>>,
+    leads: Option<Vec<PortForward>>,
     served: Vec<OwnedFd>,
     /// As in the last order.
     closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
     nodes: Vec<AddressRange>,
-    trouble: Trouble,
+    trouble: SwitchProblem,
 }
 
 impl Switch {
@@ -111,7 +111,7 @@ impl Switch {
     }
 
     pub(crate) fn has_tun(&self) -> bool {
-        self.frame.as_ref().is_some_and(Frame::has_tun)
+        self.frame.as_ref().is_some_and(SwitchNamespace::has_tun)
     }
 
     pub(super) fn has_ipv6(&self) -> bool {
@@ -122,7 +122,7 @@ impl Switch {
     pub(in crate::container) fn plug_in(
         &mut self,
         task: TaskNumber,
-        plug: Plug,
+        plug: SwitchPort,
         options: &NetworkOptions,
         host: IpAddr,
     ) -> io::Result<Option<String>> {
@@ -133,7 +133,13 @@ impl Switch {
     }
 
     /// Like `plug_in`, for a container that an earlier runner has started. Call `mend` after the last one.
-    pub(in crate::container) fn adopt(&mut self, task: TaskNumber, plug: Plug, options: &NetworkOptions, host: IpAddr) -> io::Result<()> {
+    pub(in crate::container) fn adopt(
+        &mut self,
+        task: TaskNumber,
+        plug: SwitchPort,
+        options: &NetworkOptions,
+        host: IpAddr,
+    ) -> io::Result<()> {
         if !self.is_inherited {
             return self.plug_in(task, plug, options, host).map(drop);
         }
@@ -171,7 +177,7 @@ impl Switch {
     }
 
     /// What follows `LinkAnswer::Switch`.
-    pub(crate) fn descriptors(&mut self, own: Address, host: IpAddr) -> io::Result<Vec<OwnedFd>> {
+    pub(crate) fn descriptors(&mut self, own: Ipv4Address, host: IpAddr) -> io::Result<Vec<OwnedFd>> {
         self.provide(own, host)?;
         self.mend()?;
         if self.served.is_empty() {
@@ -185,7 +191,7 @@ impl Switch {
         self.inside(|| (0..count).map(|_| sockets::to_tasks(for_visitors)).collect())
     }
 
-    pub(crate) fn traffic(&self) -> io::Result<Vec<Traffic>> {
+    pub(crate) fn traffic(&self) -> io::Result<Vec<ConnectionCounts>> {
         if self.exists() { self.inside(|| traffic::read(&self.policy)) } else { Ok(Vec::new()) }
     }
 
@@ -205,8 +211,8 @@ impl Switch {
             }
         }
         let lead = |port: &ForwardedPort| {
-            let (address, callers) = (port.at.ip().into(), Callers::Everybody);
-            let door = Door { address, port: port.public.number, udp: port.public.udp, inside: port.port, callers };
+            let (address, callers) = (port.at.ip().into(), AllowedSources::Everybody);
+            let door = PortMapping { address, port: port.public.number, udp: port.public.udp, inside: port.port, callers };
             Some((door, order.table.members.get(&port.target)?.takers.clone()))
         };
         self.closed_ports.clone_from(&order.closed_ports);
@@ -219,8 +225,8 @@ impl Switch {
 
     /// Waiting SYNs and datagrams move to another task only when the kernel has forgotten their connection.
     fn forget_outdated(&mut self) -> io::Result<()> {
-        let running: BTreeMap<Address, u32> = self.plugs.values().map(|plug| (plug.address, plug.pid)).collect();
-        let moved: Vec<Address> = self.left.iter().filter(|left| self.policy.elsewhere.contains(left)).copied().collect();
+        let running: BTreeMap<Ipv4Address, u32> = self.plugs.values().map(|plug| (plug.address, plug.pid)).collect();
+        let moved: Vec<Ipv4Address> = self.left.iter().filter(|left| self.policy.elsewhere.contains(left)).copied().collect();
         self.left.retain(|left| !moved.contains(left));
         let mut broken = BTreeSet::new();
         self.inside(|| {
@@ -242,15 +248,16 @@ impl Switch {
     }
 
     fn open_doors(&mut self) -> io::Result<()> {
-        let as_ordered = |task: &TaskNumber, door: &Door| match self.closed_ports.get(task) {
-            Some(closed) if door.callers != Callers::Everybody => {
-                Door { callers: if closed.contains(&door.inside) { Callers::Nobody } else { Callers::Private }, ..*door }
-            }
+        let as_ordered = |task: &TaskNumber, door: &PortMapping| match self.closed_ports.get(task) {
+            Some(closed) if door.callers != AllowedSources::Everybody => PortMapping {
+                callers: if closed.contains(&door.inside) { AllowedSources::Nobody } else { AllowedSources::Private },
+                ..*door
+            },
             _ => *door,
         };
         let plugs = self.plugs.iter().rev();
         let of_plugs = plugs.flat_map(|(task, plug)| plug.doors.iter().map(move |door| (as_ordered(task, door), vec![plug.address])));
-        let leads: Vec<Lead> = of_plugs.chain(self.forwarded.iter().cloned()).collect();
+        let leads: Vec<PortForward> = of_plugs.chain(self.forwarded.iter().cloned()).collect();
         if let Some(frame) = self.frame.as_ref().filter(|_| self.leads.as_ref() != Some(&leads)) {
             port_mappings::open(frame, &leads, self.leads.take().as_deref(), &self.nodes)?;
             self.leads = Some(leads);
@@ -259,8 +266,8 @@ impl Switch {
     }
 
     /// `own` counts only for a new switch, and until its first order.
-    fn provide(&mut self, own: Address, host: IpAddr) -> io::Result<&Frame> {
-        let frame = self.frame.take().map_or_else(|| Frame::make(&self.folder, own, host), Ok)?;
+    fn provide(&mut self, own: Ipv4Address, host: IpAddr) -> io::Result<&SwitchNamespace> {
+        let frame = self.frame.take().map_or_else(|| SwitchNamespace::make(&self.folder, own, host), Ok)?;
         Ok(self.frame.insert(frame))
     }
 

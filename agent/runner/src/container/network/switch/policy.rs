@@ -2,34 +2,34 @@
 
 use disco_model::network::{
     switch::SwitchOrder,
-    table::{Address, BLOCKS, Member, Port, RANGE_MASK},
+    table::{BLOCKS, Ipv4Address, NetworkService, RANGE_MASK, ServicePort},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Policy {
-    pub own: Address,
+    pub own: Ipv4Address,
     /// The seats on this node, and on others.
-    pub here: BTreeSet<Address>,
-    pub elsewhere: BTreeSet<Address>,
-    pub direct: BTreeSet<Address>,
+    pub here: BTreeSet<Ipv4Address>,
+    pub elsewhere: BTreeSet<Ipv4Address>,
+    pub direct: BTreeSet<Ipv4Address>,
     /// The blocks of each service that has takers, and these takers.
-    pub balanced: Vec<(Vec<Address>, Vec<Address>)>,
+    pub balanced: Vec<(Vec<Ipv4Address>, Vec<Ipv4Address>)>,
     /// The blocks of caller and target.
-    pub links: BTreeSet<(Address, Address)>,
+    pub links: BTreeSet<(Ipv4Address, Ipv4Address)>,
     /// Blocks that may all call each other.
-    pub networks: BTreeSet<BTreeSet<Address>>,
-    pub public: BTreeSet<(Address, Port)>,
-    pub proxied: BTreeSet<(Address, u16)>,
+    pub networks: BTreeSet<BTreeSet<Ipv4Address>>,
+    pub public: BTreeSet<(Ipv4Address, ServicePort)>,
+    pub proxied: BTreeSet<(Ipv4Address, u16)>,
 }
 
 /// A connection that the kernel tracks.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Call {
-    pub caller: Address,
+pub(super) struct TrackedConnection {
+    pub caller: Ipv4Address,
     /// The address that the caller has named, and the one that its packets go to.
-    pub asked: Address,
-    pub target: Address,
+    pub asked: Ipv4Address,
+    pub target: Ipv4Address,
     /// It can go on with another task: it is not TCP, or has had no answer yet.
     pub can_move: bool,
 }
@@ -39,7 +39,7 @@ impl Policy {
     /// The order has an address where it may not be. The sender has fewer rights than the runner, so this is checked.
     pub(super) fn new(order: &SwitchOrder) -> Result<Policy, String> {
         let (mut policy, members) = (Policy { own: order.table.own, ..Policy::default() }, &order.table.members);
-        let mut networks: BTreeMap<&str, BTreeSet<Address>> = BTreeMap::new();
+        let mut networks: BTreeMap<&str, BTreeSet<Ipv4Address>> = BTreeMap::new();
         for (name, member) in members {
             policy.check(member).map_err(|address| format!("{address} cannot be an address of the service {name}"))?;
             for seat in &member.seats {
@@ -61,20 +61,20 @@ impl Policy {
         Ok(policy)
     }
 
-    fn check(&self, member: &Member) -> Result<(), Address> {
+    fn check(&self, member: &NetworkService) -> Result<(), Ipv4Address> {
         let mut tasks = member.seats.iter().map(|seat| &seat.address).chain(&member.takers);
         let odd_block = member.blocks.iter().find(|block| !self.is_in_blocks(**block) || block.block() != **block);
         odd_block.or_else(|| tasks.find(|task| !member.blocks.contains(&task.block()))).map_or(Ok(()), |odd| Err(*odd))
     }
 
-    pub(super) fn is_in_blocks(&self, address: Address) -> bool {
+    pub(super) fn is_in_blocks(&self, address: Ipv4Address) -> bool {
         address.range() == self.own.range() && BLOCKS.contains(&(address.0 & !RANGE_MASK))
     }
 
     /// Whether the kernel must forget this connection, so that the rules see its next packet anew. `runs_here`: whether a container of
     /// this node has an address, whatever the order says.
-    pub(super) fn outdates(&self, call: Call, runs_here: impl Fn(Address) -> bool) -> bool {
-        let Call { caller, asked, target, can_move } = call;
+    pub(super) fn outdates(&self, call: TrackedConnection, runs_here: impl Fn(Ipv4Address) -> bool) -> bool {
+        let TrackedConnection { caller, asked, target, can_move } = call;
         let is_gone = |at| self.is_in_blocks(at) && !self.here.contains(&at) && !self.elsewhere.contains(&at) && !runs_here(at);
         if is_gone(caller) || is_gone(target) {
             return true;
@@ -88,7 +88,7 @@ impl Policy {
         !self.allows(caller.block(), asked.block()) || can_move && runs_here(caller) && !leads_there()
     }
 
-    fn allows(&self, caller: Address, target: Address) -> bool {
+    fn allows(&self, caller: Ipv4Address, target: Ipv4Address) -> bool {
         self.links.contains(&(caller, target)) || self.networks.iter().any(|blocks| blocks.contains(&caller) && blocks.contains(&target))
     }
 }
@@ -98,19 +98,19 @@ mod tests {
     use super::*;
     use disco_model::{
         base::ids::NodeId,
-        network::table::{NetworkTable, Seat},
+        network::table::{NetworkTable, TaskAddress},
     };
 
-    const fn at(offset: u32) -> Address {
-        Address(0x0a4d_0000 + offset)
+    const fn at(offset: u32) -> Ipv4Address {
+        Ipv4Address(0x0a4d_0000 + offset)
     }
 
     /// `web` on this node calls `db`, whose task 0x413 takes over from 0x412. `other` is not linked.
     fn order() -> SwitchOrder {
-        let seat = |offset, node, is_direct| Seat { address: at(offset), node: NodeId(node), is_direct, ..Seat::default() };
-        let member = |block, seats| Member { blocks: vec![at(block)], seats, ..Member::default() };
-        let web = Member { links: [("db".into(), "db".into())].into(), ..member(0x400, vec![seat(0x402, 1, true)]) };
-        let db = Member { takers: vec![at(0x413)], ..member(0x410, vec![seat(0x412, 2, false), seat(0x413, 2, true)]) };
+        let seat = |offset, node, is_direct| TaskAddress { address: at(offset), node: NodeId(node), is_direct, ..TaskAddress::default() };
+        let member = |block, seats| NetworkService { blocks: vec![at(block)], seats, ..NetworkService::default() };
+        let web = NetworkService { links: [("db".into(), "db".into())].into(), ..member(0x400, vec![seat(0x402, 1, true)]) };
+        let db = NetworkService { takers: vec![at(0x413)], ..member(0x410, vec![seat(0x412, 2, false), seat(0x413, 2, true)]) };
         let members = [("web".into(), web), ("db".into(), db), ("other".into(), member(0x420, vec![seat(0x422, 2, true)]))].into();
         let table = NetworkTable { own: at(1), members, ..NetworkTable::default() };
         SwitchOrder {
@@ -138,7 +138,7 @@ mod tests {
             ("outward, of a container that the order lacks", 0x432, 0x1_0000, 0x1_0000, [false, false]),
             ("outward, of an ended task", 0x403, 0x1_0000, 0x1_0000, [true, true]),
         ] {
-            let call = |can_move| Call { caller: at(caller), asked: at(asked), target: at(target), can_move };
+            let call = |can_move| TrackedConnection { caller: at(caller), asked: at(asked), target: at(target), can_move };
             let runs_here = |address| [at(0x402), at(0x432)].contains(&address);
             assert_eq!([false, true].map(|can_move| policy.outdates(call(can_move), runs_here)), expected, "{what}");
         }
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn an_order_cannot_lead_a_service_to_foreign_addresses() {
-        let changes: [fn(&mut Member); 3] =
-            [|db| db.takers.push(at(0x402)), |db| db.blocks.push(at(0)), |db| db.blocks.push(Address(0xa9fe_a9f0))];
+        let changes: [fn(&mut NetworkService); 3] =
+            [|db| db.takers.push(at(0x402)), |db| db.blocks.push(at(0)), |db| db.blocks.push(Ipv4Address(0xa9fe_a9f0))];
         for change in changes {
             let mut order = order();
             change(order.table.members.get_mut("db").expect("it is a member"));

@@ -5,11 +5,11 @@
 use super::{
     super::{
         firewall, tables,
-        tables::Door,
+        tables::PortMapping,
         veth::{METADATA_6, name_of},
     },
     INTERNAL, TASKS, UPLINK, connections,
-    frame::Frame,
+    frame::SwitchNamespace,
     rules::{in_turn, to},
 };
 use crate::container::netlink::{
@@ -17,25 +17,31 @@ use crate::container::netlink::{
     expressions::{ESTABLISHED, IPV4, IPV6, RELATED, Rule},
     namespace::inside,
 };
-use disco_model::{base::address_range::AddressRange, network::table::Address};
+use disco_model::{base::address_range::AddressRange, network::table::Ipv4Address};
 use std::{collections::BTreeMap, io, net::IpAddr};
 
 const TABLE: &str = "doors";
 
 /// A port of the node, and the tasks behind it.
-pub(super) type Lead = (Door, Vec<Address>);
+pub(super) type PortForward = (PortMapping, Vec<Ipv4Address>);
 
 /// Of two leads for one port, the first counts. `before`: the leads until now, unless an earlier runner has made them.
-pub(super) fn open(frame: &Frame, leads: &[Lead], before: Option<&[Lead]>, nodes: &[AddressRange]) -> io::Result<()> {
+pub(super) fn open(
+    frame: &SwitchNamespace,
+    leads: &[PortForward],
+    before: Option<&[PortForward]>,
+    nodes: &[AddressRange],
+) -> io::Result<()> {
     let inner = at_switch(leads);
-    let on_machine = |is_open: &dyn Fn(&Door) -> bool| {
+    let on_machine = |is_open: &dyn Fn(&PortMapping) -> bool| {
         let open = leads.iter().zip(&inner).filter(|((door, _), _)| is_open(door));
-        let doors: Vec<Door> = open.map(|((door, _), (inner, _))| Door { inside: inner.port, ..*door }).collect();
+        let doors: Vec<PortMapping> = open.map(|((door, _), (inner, _))| PortMapping { inside: inner.port, ..*door }).collect();
         tables::make(&frame.name(), frame.uplink(), &doors, Some(frame.own().range().ip().octets()), nodes)
     };
     // A door closes on the machine first. Otherwise the switch would refuse visitors meanwhile, whom `discod links` can take.
-    let has =
-        |leads: &[Lead], door: &Door| leads.iter().any(|(it, _)| (it.address, it.port, it.udp) == (door.address, door.port, door.udp));
+    let has = |leads: &[PortForward], door: &PortMapping| {
+        leads.iter().any(|(it, _)| (it.address, it.port, it.udp) == (door.address, door.port, door.udp))
+    };
     if before.is_none_or(|before| before.iter().any(|(door, _)| !has(leads, door))) {
         on_machine(&|door| before.is_none_or(|before| has(before, door)))?;
     }
@@ -51,7 +57,7 @@ pub(super) fn open(frame: &Frame, leads: &[Lead], before: Option<&[Lead]>, nodes
 }
 
 /// Brings back what a firewall's reload has deleted on the machine. Returns a hint if the firewall may still be in the way.
-pub(super) fn mend(frame: &Frame, leads: &[Lead], nodes: &[AddressRange]) -> io::Result<Option<String>> {
+pub(super) fn mend(frame: &SwitchNamespace, leads: &[PortForward], nodes: &[AddressRange]) -> io::Result<Option<String>> {
     if !tables::exist(&frame.name(), frame.uplink()) {
         log::info!("the rules for containers are missing on this machine, and are made again");
         open(frame, leads, Some(&[]), nodes)?;
@@ -60,34 +66,34 @@ pub(super) fn mend(frame: &Frame, leads: &[Lead], nodes: &[AddressRange]) -> io:
     Ok(firewall::let_through(&name_of(frame.uplink().number), &frame.name()))
 }
 
-fn changed<'a>(leads: &'a [Lead], before: &'a [Lead]) -> Vec<&'a Door> {
+fn changed<'a>(leads: &'a [PortForward], before: &'a [PortForward]) -> Vec<&'a PortMapping> {
     let changed = leads.iter().filter(|lead| !before.contains(lead)).chain(before.iter().filter(|lead| !leads.contains(lead)));
     changed.map(|(door, _)| door).collect()
 }
 
 /// The leads with their ports at the switch, which does not see the address that a visitor has called. Each address shifts its ports, so
 /// that they stay the same while other doors come and go.
-fn at_switch(leads: &[Lead]) -> Vec<Lead> {
+fn at_switch(leads: &[PortForward]) -> Vec<PortForward> {
     let mut owners = BTreeMap::new();
-    let shifted = |(door, tasks): &Lead| {
+    let shifted = |(door, tasks): &PortForward| {
         let bits = match door.address {
             IpAddr::V4(address) => address.to_bits(),
             IpAddr::V6(address) => address.to_bits() as u32,
         };
         let (first, owner) = (door.port.wrapping_add((bits.wrapping_mul(0x9e37_79b9) >> 16) as u16), (door.address, door.port));
         let port = (first.max(1)..=u16::MAX).chain(1..first).find(|port| *owners.entry(*port).or_insert(owner) == owner);
-        (Door { port: port.unwrap_or_default(), ..*door }, tasks.clone())
+        (PortMapping { port: port.unwrap_or_default(), ..*door }, tasks.clone())
     };
     leads.iter().map(shifted).collect()
 }
 
-fn in_switch(frame: &Frame, leads: &[Lead]) -> io::Result<()> {
+fn in_switch(frame: &SwitchNamespace, leads: &[PortForward]) -> io::Result<()> {
     let mut changes = Vec::new();
     for own in frame.uplink().addresses() {
         let family = if own.is_ipv4() { IPV4 } else { IPV6 };
         let rule = || Rule::new(family);
         let from = |interfaces: &str| rule().interface_in().is(interfaces.as_bytes());
-        let address = |task: Address| frame.address_6(task).filter(|_| own.is_ipv6()).map_or(task.ip().into(), IpAddr::V6);
+        let address = |task: Ipv4Address| frame.address_6(task).filter(|_| own.is_ipv6()).map_or(task.ip().into(), IpAddr::V6);
         let mut inward = Vec::new();
         for (door, tasks) in leads.iter().filter(|(door, _)| door.address.is_ipv4() == own.is_ipv4()) {
             let arrives = from(UPLINK).transport_is(if door.udp { 17 } else { 6 }).port().is(&door.port.to_be_bytes());

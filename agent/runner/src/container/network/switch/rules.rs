@@ -13,14 +13,14 @@ use crate::container::netlink::{
     expressions::{ESTABLISHED, INVALID, IPV4, RELATED, Rule},
     sets,
     sets::{
-        Field::{Destination, Port, Protocol, Source},
+        KeyField::{Destination, Port, Protocol, Source},
         Set, WHOLE,
     },
     socket::Message,
 };
 use disco_model::network::{
     switch::INGRESS_HOPS,
-    table::{Address, BLOCK_MASK, NAME_SERVER, NODES_MASK},
+    table::{BLOCK_MASK, Ipv4Address, NAME_SERVER, NODES_MASK},
 };
 use std::io;
 
@@ -43,7 +43,7 @@ pub(super) const OF_PROXY: u32 = 4;
 const OF_INGRESS: u32 = 8;
 
 /// The rules until the first order.
-pub(super) fn close(own: Address) -> io::Result<()> {
+pub(super) fn close(own: Ipv4Address) -> io::Result<()> {
     follow(&Policy { own, ..Policy::default() })
 }
 
@@ -108,7 +108,7 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
     changes
 }
 
-fn forwarding(own: Address) -> Vec<Message> {
+fn forwarding(own: Ipv4Address) -> Vec<Message> {
     const ICMP: u8 = 1;
     /// Type and code, in the place where other protocols have their source port.
     const PORT_UNREACHABLE: [u8; 2] = [3, 3];
@@ -187,7 +187,7 @@ pub(super) fn to(rule: Rule, interfaces: &str) -> Rule {
 }
 
 /// Matches what another node sends in its own name.
-fn from_a_node(own: Address) -> Rule {
+fn from_a_node(own: Ipv4Address) -> Rule {
     from(NODES).source().masked(NODES_MASK.to_be_bytes()).is(&own.range().ip().octets())
 }
 

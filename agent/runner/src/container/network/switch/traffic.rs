@@ -11,20 +11,20 @@ use crate::container::netlink::{
     expressions as nft,
     expressions::{ACK, IPV4, RESET, Rule, SYN},
     sets::{
-        Field,
-        Field::{Destination, Source, SourcePort},
-        Note, Set,
+        KeyField,
+        KeyField::{Destination, Source, SourcePort},
+        Set, SetUpdate,
     },
 };
 use disco_model::network::{
-    switch::Traffic,
-    table::{Address, BLOCK_MASK, NAME_SERVER},
+    switch::ConnectionCounts,
+    table::{BLOCK_MASK, Ipv4Address, NAME_SERVER},
 };
 use std::{collections::BTreeMap, io, time::Duration};
 
 const TABLE: &str = "traffic";
 /// In an answer: the caller's block, and the target's.
-const PAIR: [Field; 2] = [Destination(BLOCK_MASK), Source(BLOCK_MASK)];
+const PAIR: [KeyField; 2] = [Destination(BLOCK_MASK), Source(BLOCK_MASK)];
 const OPENED: Set<2> = Set { table: TABLE, name: "opened", key: PAIR };
 const REFUSED: Set<2> = Set { table: TABLE, name: "refused", key: PAIR };
 /// The pairs whose newest connection was refused.
@@ -46,10 +46,11 @@ pub(super) fn count() -> io::Result<()> {
     for (to_caller, caller) in [(to(rule(), TASKS), PAIR[0]), (to(from(NODES), UPLINK), Destination(0))] {
         let [opened, refused, failing] = [OPENED, REFUSED, FAILING].map(|set| Set { key: [caller, PAIR[1]], ..set });
         let ports = Set { key: [caller, PAIR[1], SourcePort], ..PORTS };
-        answers.push(to_caller.clone().tcp_flags(SYN | ACK).is(&[SYN | ACK]).note(opened, Note::Newest).note(failing, Note::Forget));
+        answers
+            .push(to_caller.clone().tcp_flags(SYN | ACK).is(&[SYN | ACK]).note(opened, SetUpdate::Newest).note(failing, SetUpdate::Forget));
         // Only the reset that answers a SYN has the sequence number 0 (RFC 9293, 3.5.2).
         let refusal = to_caller.tcp_flags(RESET).is(&[RESET]).sequence_number().is(&[0; 4]);
-        answers.push(refusal.note(refused, Note::Newest).note(failing, Note::First).note(ports, Note::Newest));
+        answers.push(refusal.note(refused, SetUpdate::Newest).note(failing, SetUpdate::First).note(ports, SetUpdate::Newest));
     }
     changes.extend(nft::branch(IPV4, TABLE, "answers", answers));
     // Before NAT, while an answer still has the task as its source.
@@ -59,8 +60,8 @@ pub(super) fn count() -> io::Result<()> {
 }
 
 /// Call this in the switch.
-pub(super) fn read(policy: &Policy) -> io::Result<Vec<Traffic>> {
-    let mut rows: BTreeMap<[u32; 2], Traffic> = BTreeMap::new();
+pub(super) fn read(policy: &Policy) -> io::Result<Vec<ConnectionCounts>> {
+    let mut rows: BTreeMap<[u32; 2], ConnectionCounts> = BTreeMap::new();
     let ago_ms = |kept: Duration, left| kept.saturating_sub(left).as_millis() as u64;
     OPENED.notes()?.into_iter().for_each(|note| rows.entry(note.key).or_default().opened = note.packets);
     REFUSED.notes()?.into_iter().for_each(|note| rows.entry(note.key).or_default().refused = note.packets);
@@ -77,5 +78,8 @@ pub(super) fn read(policy: &Policy) -> io::Result<Vec<Traffic>> {
         let caller = if policy.here.contains(&call.caller) { Some(call.caller.block().0) } else { is_visitor.then_some(0) };
         caller.into_iter().for_each(|caller| rows.entry([caller, call.target.block().0]).or_default().open += 1);
     })?;
-    Ok(rows.into_iter().map(|([from, to], row)| Traffic { from: (from != 0).then_some(Address(from)), to: Address(to), ..row }).collect())
+    Ok(rows
+        .into_iter()
+        .map(|([from, to], row)| ConnectionCounts { from: (from != 0).then_some(Ipv4Address(from)), to: Ipv4Address(to), ..row })
+        .collect())
 }

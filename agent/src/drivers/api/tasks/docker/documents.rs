@@ -2,11 +2,11 @@
 
 use disco_model::{
     base::{ids::NodeId, units::rfc3339},
-    projects::project::Project,
+    projects::project::ProjectName,
     services::{
         docker_api::ContainerView,
         service::single_of,
-        task::{Exit, TaskState},
+        task::{ProcessExit, TaskState},
     },
 };
 use disco_os::wall_clock::wall_ms;
@@ -32,7 +32,7 @@ impl Container {
     pub(super) fn new(view: ContainerView) -> Container {
         let mut described: Value = serde_json::from_str(&view.description).unwrap_or_default();
         let id = hex::encode(disco_pki::sha256(format!("{} {} {}", view.seen.number.0, view.placed_ms, view.description).as_bytes()));
-        let short = Project::of(&view.service).short_name(&view.service).replace('~', "-run-");
+        let short = ProjectName::of(&view.service).short_name(&view.service).replace('~', "-run-");
         let name = described["name"].as_str().map_or_else(|| format!("{short}-{}", view.ordinal), str::to_owned);
         let exposed = described["expose"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
         let mut labels = described.get_mut("labels").and_then(Value::as_object_mut).map(std::mem::take).unwrap_or_default();
@@ -71,9 +71,9 @@ impl Container {
 
     pub(super) fn exit_code(&self) -> i64 {
         match self.view.seen.exit {
-            Some(Exit::Code(code)) => code.into(),
-            Some(Exit::Signal(signal)) => 128 + i64::from(signal),
-            Some(Exit::Unknown) | None => 0,
+            Some(ProcessExit::Code(code)) => code.into(),
+            Some(ProcessExit::Signal(signal)) => 128 + i64::from(signal),
+            Some(ProcessExit::Unknown) | None => 0,
         }
     }
 
@@ -82,7 +82,7 @@ impl Container {
         let one = |(name, aliases): (&String, &Vec<String>)| {
             let id = hex::encode(disco_pki::sha256(name.as_bytes()));
             let settings = json!({ "NetworkID": id, "Aliases": aliases, "IPAddress": ip, "IPPrefixLen": 16 });
-            (Project::of(name).short_name(name).into_owned(), settings)
+            (ProjectName::of(name).short_name(name).into_owned(), settings)
         };
         self.view.networks.iter().map(one).collect()
     }

@@ -18,19 +18,19 @@ use crate::logic::{
 use disco_model::{
     base::{ids::Now, limits::SCRIPT_TURN_MS},
     event::Event,
-    io::{Effect, Level},
+    io::{Effect, LogLevel},
     projects::{
-        project::Project,
-        script::{Hook, KnownImages, ModuleSet, ScriptCall, ScriptReport},
+        project::ProjectName,
+        script::{KnownImages, ModuleSet, ScriptCall, ScriptHook, ScriptReport},
     },
     query::Answer,
 };
-use questions::Question;
+use questions::ScriptQuery;
 use std::{collections::VecDeque, sync::Arc};
-use timetable::Timetable;
+use timetable::HookTimetable;
 
 #[derive(Default)]
-pub(in crate::logic::replica) struct Scripting {
+pub(in crate::logic::replica) struct HookScheduler {
     ids: u64,
     /// The term in which the scripts run; `None` while this node does not lead or has not applied all earlier decisions.
     term: Option<u64>,
@@ -38,31 +38,31 @@ pub(in crate::logic::replica) struct Scripting {
     event_before: u64,
     /// One timetable for each project, in the order of `State::projects`. After this node has stopped leading, the list keeps only the
     /// projects whose `follower` hooks must still run.
-    timetables: Vec<Timetable>,
+    timetables: Vec<HookTimetable>,
     /// Index of the timetable whose hook ran last: the search for the next hook starts after it.
     last: usize,
-    questions: VecDeque<Question>,
-    answering: Vec<Running<Question>>,
+    questions: VecDeque<ScriptQuery>,
+    answering: Vec<RunningHook<ScriptQuery>>,
 }
 
 /// A call that waits for its result.
-struct Running<T> {
+struct RunningHook<T> {
     id: u64,
     since: u64,
     request: T,
 }
 
-impl<T> Running<T> {
+impl<T> RunningHook<T> {
     /// The time from which other calls may run in parallel with this call.
     fn turn_ends(&self) -> u64 {
         self.since + SCRIPT_TURN_MS
     }
 }
 
-impl Scripting {
+impl HookScheduler {
     pub(in crate::logic::replica) fn deadline(&self, state: &State, now: u64) -> Option<u64> {
         let own = self.timetables.iter().filter_map(|timetable| self.timetable_deadline(timetable, state, now));
-        let waits = |timetable: &Timetable| {
+        let waits = |timetable: &HookTimetable| {
             timetable.running.is_none() && (!timetable.queue.is_empty() || self.due_once(timetable, state, now).is_some())
         };
         let next_turn = self.hooks_turn_ends(now).filter(|_| self.timetables.iter().any(waits));
@@ -73,7 +73,7 @@ impl Scripting {
         // Scripts get only the events of this term. The first event of a term is named `leader`.
         let first = state.events.iter().rev().find(|e| e.name == "leader").map_or(state.next_event, |e| e.id);
         let unfinished = self.timetables.iter().any(|timetable| timetable.running.is_some());
-        *self = Scripting { term, event_before: first.saturating_sub(1), ids: self.ids, ..Scripting::default() };
+        *self = HookScheduler { term, event_before: first.saturating_sub(1), ids: self.ids, ..HookScheduler::default() };
         if unfinished {
             outbox.push(Effect::ScriptEnd { project: None });
         }
@@ -102,7 +102,7 @@ impl Scripting {
         }
         let mut known = std::mem::take(&mut self.timetables);
         for project in state.projects() {
-            let new = || Timetable::new(project.clone(), self.event_before);
+            let new = || HookTimetable::new(project.clone(), self.event_before);
             let at = known.iter().position(|timetable| timetable.project == *project);
             let timetable = at.map_or_else(new, |at| known.swap_remove(at));
             self.timetables.push(timetable);
@@ -113,7 +113,7 @@ impl Scripting {
     }
 
     /// Ends the executors of a project's script. If an executor was answering a user's question, the question is queued again.
-    fn end_executors(&mut self, project: Project, outbox: &mut Outbox) {
+    fn end_executors(&mut self, project: ProjectName, outbox: &mut Outbox) {
         let interrupted = self.answering.extract_if(.., |running| running.request.project == project);
         for question in interrupted.map(|running| running.request).collect::<Vec<_>>() {
             self.questions.push_front(question);
@@ -140,15 +140,23 @@ impl Scripting {
         }
     }
 
-    fn call_hook(&mut self, at: usize, hook: Hook, state: &State, now: u64, outbox: &mut Outbox) {
+    fn call_hook(&mut self, at: usize, hook: ScriptHook, state: &State, now: u64, outbox: &mut Outbox) {
         let timetable = &self.timetables[at];
         let (project, modules) = (timetable.project.clone(), timetable.loaded.clone().unwrap_or_default());
         let term = timetable.term_over.or(self.term).unwrap_or(0);
         let id = self.call_script(project, modules, term, hook.clone(), state, outbox);
-        self.timetables[at].running = Some(Running { id, since: now, request: hook });
+        self.timetables[at].running = Some(RunningHook { id, since: now, request: hook });
     }
 
-    fn call_script(&mut self, project: Project, modules: Arc<ModuleSet>, term: u64, hook: Hook, state: &State, outbox: &mut Outbox) -> u64 {
+    fn call_script(
+        &mut self,
+        project: ProjectName,
+        modules: Arc<ModuleSet>,
+        term: u64,
+        hook: ScriptHook,
+        state: &State,
+        outbox: &mut Outbox,
+    ) -> u64 {
         self.ids += 1;
         let id = self.ids;
         let script = state.script_of(&project);
@@ -176,7 +184,7 @@ impl Scripting {
     /// When the running hook's turn ends. `None`: another hook may be called now.
     fn hooks_turn_ends(&self, now: u64) -> Option<u64> {
         let running = self.timetables.iter().filter_map(|timetable| timetable.running.as_ref());
-        running.map(Running::turn_ends).filter(|ends| *ends > now).max()
+        running.map(RunningHook::turn_ends).filter(|ends| *ends > now).max()
     }
 }
 
@@ -184,7 +192,7 @@ impl Replica {
     /// SIGHUP: evaluates the modules of all projects and runs their `configure` hooks again.
     pub(in crate::logic::replica) fn handle_reload(&mut self) {
         if self.script.term.is_none() {
-            return self.outbox.log(Level::Info, "this node is not the leader, so it runs no scripts to reload".into());
+            return self.outbox.log(LogLevel::Info, "this node is not the leader, so it runs no scripts to reload".into());
         }
         for at in 0..self.script.timetables.len() {
             self.with_timetable(at, |replica, timetable| replica.script.reset_script(timetable, &mut replica.outbox));
@@ -216,7 +224,7 @@ impl Replica {
     }
 
     /// Runs `work` on one project's timetable, which is taken out of the list meanwhile.
-    fn with_timetable<T>(&mut self, at: usize, work: impl FnOnce(&mut Replica, &mut Timetable) -> T) -> T {
+    fn with_timetable<T>(&mut self, at: usize, work: impl FnOnce(&mut Replica, &mut HookTimetable) -> T) -> T {
         let mut timetable = std::mem::take(&mut self.script.timetables[at]);
         let result = work(self, &mut timetable);
         self.script.timetables[at] = timetable;
@@ -228,17 +236,18 @@ impl Replica {
             let question = self.script.answering.swap_remove(at).request;
             return self.answer_question(question, outcome);
         }
-        let is_called = |timetable: &Timetable| timetable.running.as_ref().is_some_and(|running| running.id == id);
+        let is_called = |timetable: &HookTimetable| timetable.running.as_ref().is_some_and(|running| running.id == id);
         // Ignore the result of any other call, because that call was abandoned.
         let Some(at) = self.script.timetables.iter().position(is_called) else { return };
         self.with_timetable(at, |replica, timetable| replica.hook_ended(timetable, outcome));
         // Once this node has stopped leading, keep only the projects whose `follower` hooks have not finished.
-        let is_done = |timetable: &Timetable| timetable.term_over.is_some() && timetable.running.is_none() && timetable.queue.is_empty();
+        let is_done =
+            |timetable: &HookTimetable| timetable.term_over.is_some() && timetable.running.is_none() && timetable.queue.is_empty();
         self.script.timetables.retain(|timetable| !is_done(timetable));
     }
 
     /// Called when the state has refused a declaration from a project's script.
-    pub(in crate::logic::replica) fn declaration_refused(&mut self, project: &Project, why: String) {
+    pub(in crate::logic::replica) fn declaration_refused(&mut self, project: &ProjectName, why: String) {
         if self.script.term.is_some()
             && let Some(at) = self.script.timetables.iter().position(|timetable| timetable.project == *project)
         {

@@ -3,33 +3,33 @@
 //!
 //! A project answers one such question at a time. A question to another project waits for at most one turn (`SCRIPT_TURN_MS`).
 
-use super::{Running, Scripting};
+use super::{HookScheduler, RunningHook};
 use crate::logic::{
     kinds, plan,
     replica::{Replica, outbox::Outbox, projects::secret_encryption::seal_version, proposals::check_room},
-    state::{Outcome, State},
+    state::{CommandOutcome, State},
 };
 use disco_model::{
-    base::{ids::Ticket, limits::SCRIPT_CALLS_MAX},
+    base::{ids::RequestTicket, limits::SCRIPT_CALLS_MAX},
     network::open_port::open_ports,
     projects::{
         builds::PlannedBuilds,
-        permissions::Rights,
-        project::Project,
-        script::{Declaration, Hook, ModuleSet, ScriptReport},
-        version::{PlanOf, Version},
+        permissions::Permissions,
+        project::ProjectName,
+        script::{Declaration, ModuleSet, ScriptHook, ScriptReport},
+        version::{PlanSubject, ProjectVersion},
     },
-    query::{Answer, Plan},
-    volumes::{disk::WantedDisks, local_files, local_files::WantedFiles, local_volumes::Roots},
+    query::{Answer, ApplyPlan},
+    volumes::{disk::WantedDisks, local_files, local_files::WantedFiles, local_volumes::VolumeRoots},
 };
 use std::sync::Arc;
 
 const TOO_EARLY: &str = "Compose files and the newest options of services and copies need a finished upgrade: run `disco upgrade --finish`";
 
-pub(super) struct Question {
-    pub ticket: Ticket,
-    pub project: Project,
-    hook: Hook,
+pub(super) struct ScriptQuery {
+    pub ticket: RequestTicket,
+    pub project: ProjectName,
+    hook: ScriptHook,
     /// The modules to plan with. An expression is evaluated with the modules that are currently loaded.
     modules: Option<Arc<ModuleSet>>,
     /// The modules are those of a stored version.
@@ -38,11 +38,11 @@ pub(super) struct Question {
     is_admin: bool,
 }
 
-impl Scripting {
+impl HookScheduler {
     pub(super) fn ask_next_question(&mut self, state: &State, now: u64, outbox: &mut Outbox) {
         while self.questions_turn_ends(now).is_none() {
             let answering = &self.answering;
-            let is_free = |question: &Question| answering.iter().all(|running| running.request.project != question.project);
+            let is_free = |question: &ScriptQuery| answering.iter().all(|running| running.request.project != question.project);
             let Some(at) = self.questions.iter().position(is_free) else { return };
             let Some(question) = self.questions.remove(at) else { return };
             let timetable = self.timetables.iter().find(|timetable| timetable.project == question.project);
@@ -56,7 +56,7 @@ impl Scripting {
             };
             let term = self.term.unwrap_or(0);
             let id = self.call_script(question.project.clone(), modules, term, question.hook.clone(), state, outbox);
-            self.answering.push(Running { id, since: now, request: question });
+            self.answering.push(RunningHook { id, since: now, request: question });
         }
     }
 
@@ -65,10 +65,10 @@ impl Scripting {
     }
 
     fn questions_turn_ends(&self, now: u64) -> Option<u64> {
-        self.answering.iter().map(Running::turn_ends).filter(|ends| *ends > now).max()
+        self.answering.iter().map(RunningHook::turn_ends).filter(|ends| *ends > now).max()
     }
 
-    pub(in crate::logic::replica) fn forget(&mut self, ticket: Ticket) {
+    pub(in crate::logic::replica) fn forget(&mut self, ticket: RequestTicket) {
         self.questions.retain(|question| question.ticket != ticket);
     }
 }
@@ -76,53 +76,70 @@ impl Scripting {
 impl Replica {
     pub(in crate::logic::replica) fn handle_plan(
         &mut self,
-        ticket: Ticket,
-        project: Project,
-        of: PlanOf,
+        ticket: RequestTicket,
+        project: ProjectName,
+        of: PlanSubject,
         is_admin: bool,
-        rights: Option<Rights>,
+        rights: Option<Permissions>,
     ) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
         }
-        let is_return = matches!(of, PlanOf::Rollback(_));
+        let is_return = matches!(of, PlanSubject::Rollback(_));
         match self.version_to_plan(&project, of) {
             Ok(mut set) => {
-                set.rights = Rights::common(set.rights, rights);
-                self.ask_script(Question { ticket, project, hook: Hook::Configure, modules: Some(Arc::new(set)), is_return, is_admin })
+                set.rights = Permissions::common(set.rights, rights);
+                self.ask_script(ScriptQuery {
+                    ticket,
+                    project,
+                    hook: ScriptHook::Configure,
+                    modules: Some(Arc::new(set)),
+                    is_return,
+                    is_admin,
+                })
             }
-            Err(Outcome::Refused { code, why, reason }) => self.outbox.reply(ticket, Answer::Refused { code, why, reason }),
+            Err(CommandOutcome::Refused { code, why, reason }) => self.outbox.reply(ticket, Answer::Refused { code, why, reason }),
             Err(other) => unreachable!("only refusals are errors, not {other:?}"),
         }
     }
 
     /// The modules of a plan have the version 0.
-    fn version_to_plan(&self, project: &Project, of: PlanOf) -> Result<ModuleSet, Outcome> {
+    fn version_to_plan(&self, project: &ProjectName, of: PlanSubject) -> Result<ModuleSet, CommandOutcome> {
         let draft = match of {
-            PlanOf::Draft(draft) => draft,
-            PlanOf::Rollback(number) => {
+            PlanSubject::Draft(draft) => draft,
+            PlanSubject::Rollback(number) => {
                 return Ok(ModuleSet { version: 0, ..self.state.rollback_target(project, number)?.clone() });
             }
         };
-        let keyring = self.config.keyring.as_ref().ok_or_else(|| Outcome::Refused {
+        let keyring = self.config.keyring.as_ref().ok_or_else(|| CommandOutcome::Refused {
             code: "unavailable",
             why: "the leader has no keys yet".into(),
             reason: None,
         })?;
-        let version =
-            seal_version(keyring, &self.state, project, draft).map_err(|why| Outcome::Refused { code: "invalid", why, reason: None })?;
+        let version = seal_version(keyring, &self.state, project, draft).map_err(|why| CommandOutcome::Refused {
+            code: "invalid",
+            why,
+            reason: None,
+        })?;
         self.state.check_version(project, &version)?;
-        let Version { files, secrets, images, rights, .. } = version;
+        let ProjectVersion { files, secrets, images, rights, .. } = version;
         let kind = self.state.kind_of_new_versions();
         Ok(ModuleSet { pushed_ms: self.state.stamp_ms, files, secrets, images, rights, kind, ..ModuleSet::default() })
     }
 
-    pub(in crate::logic::replica) fn handle_eval(&mut self, ticket: Ticket, project: Project, expression: String) {
-        self.ask_script(Question { ticket, project, hook: Hook::Eval { expression }, modules: None, is_return: false, is_admin: true });
+    pub(in crate::logic::replica) fn handle_eval(&mut self, ticket: RequestTicket, project: ProjectName, expression: String) {
+        self.ask_script(ScriptQuery {
+            ticket,
+            project,
+            hook: ScriptHook::Eval { expression },
+            modules: None,
+            is_return: false,
+            is_admin: true,
+        });
     }
 
-    fn ask_script(&mut self, question: Question) {
+    fn ask_script(&mut self, question: ScriptQuery) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(question.ticket, answer);
@@ -133,7 +150,7 @@ impl Replica {
         self.script.questions.push_back(question);
     }
 
-    pub(super) fn answer_question(&mut self, question: Question, outcome: Result<ScriptReport, String>) {
+    pub(super) fn answer_question(&mut self, question: ScriptQuery, outcome: Result<ScriptReport, String>) {
         let mut registry_without_login = String::new();
         let outcome = outcome.and_then(|mut report| {
             let Some((registry, error)) = report.unresolved.take() else { return Ok(report) };
@@ -142,12 +159,12 @@ impl Replica {
         });
         let answer = match (&question.modules, outcome) {
             (Some(set), Ok(report)) => Answer::Planned(Box::new(self.plan_of(&question, set, report))),
-            (Some(_), Err(error)) => Answer::Planned(Box::new(Plan {
+            (Some(_), Err(error)) => Answer::Planned(Box::new(ApplyPlan {
                 error,
                 registry_without_login,
                 images: self.state.allows(kinds::VERSIONS).then(Default::default),
                 chosen: self.state.allows(kinds::SCOPES).then(Default::default),
-                ..Plan::default()
+                ..ApplyPlan::default()
             })),
             (None, Ok(report)) => Answer::Evaluated { value: report.value, error: String::new() },
             (None, Err(error)) => Answer::Evaluated { value: String::new(), error },
@@ -155,7 +172,7 @@ impl Replica {
         self.outbox.reply(question.ticket, answer);
     }
 
-    fn plan_of(&self, question: &Question, set: &ModuleSet, report: ScriptReport) -> Plan {
+    fn plan_of(&self, question: &ScriptQuery, set: &ModuleSet, report: ScriptReport) -> ApplyPlan {
         let (state, project) = (&self.state, &question.project);
         let declared = report.declared.unwrap_or_default();
         let local_images: Vec<String> = declared.local_images().into_iter().collect();
@@ -179,7 +196,7 @@ impl Replica {
         let before = state.largest_disk();
         let largest_gib = declared.backups.iter().flat_map(|all| all.disks.values().copied()).fold(before, u32::max);
         let of_return = if question.is_return { plan::not_restored(state, project, &declared, set, &secrets) } else { Vec::new() };
-        Plan {
+        ApplyPlan {
             changes: plan::changes(state, project, &declared, set, question.is_return),
             users: self.with_plan_input(|input| plan::user_changes(input, project, &declared)).unwrap_or_default(),
             error: if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() },
@@ -195,7 +212,7 @@ impl Replica {
             .concat(),
             registry_without_login: String::new(),
             node_builds: state.allows(kinds::BUILDS).then(|| PlannedBuilds {
-                may_build: set.rights.is_none_or(Rights::may_build),
+                may_build: set.rights.is_none_or(Permissions::may_build),
                 is_admin: question.is_admin,
                 ..state.planned_builds(project, &declared, &local_images)
             }),
@@ -212,9 +229,9 @@ impl Replica {
 }
 
 /// The local files and folders (beside cluster.js) that the declaration refers to, but that are missing from the modules' file list.
-fn missing_files(project: &Project, declared: &Declaration, state: &State) -> Vec<WantedFiles> {
+fn missing_files(project: &ProjectName, declared: &Declaration, state: &State) -> Vec<WantedFiles> {
     let written = local_files::written(declared.services.values());
-    let roots = state.allows(kinds::LOCAL_VOLUMES).then(|| Roots::new(declared.services.values(), &state.local_volumes(project)));
+    let roots = state.allows(kinds::LOCAL_VOLUMES).then(|| VolumeRoots::new(declared.services.values(), &state.local_volumes(project)));
     let exists = |path: &str| state.volume(&project.full_name(&local_files::volume_name(path))).is_some();
     let wanted = |path: String| {
         let part = roots.as_ref().and_then(|roots| roots.part_of(&path, false));

@@ -4,12 +4,12 @@
 //! call the functions that `configure` registered. If a call fails, the status shows the error. After a failure, `configure`, `leader` and
 //! timers are retried later.
 
-use super::{Running, Scripting, json};
+use super::{HookScheduler, RunningHook, json};
 use crate::logic::{
     replica::{
         Replica,
         outbox::Outbox,
-        proposals::{NOT_YET, Refusal},
+        proposals::{NOT_YET, ProposeError},
     },
     state::{State, bounded, digest},
 };
@@ -20,10 +20,10 @@ use disco_model::{
     },
     command::{Command, ProjectChange},
     event::Event,
-    io::{Effect, Level},
+    io::{Effect, LogLevel},
     projects::{
-        project::Project,
-        script::{Declaration, Hook, ModuleSet, Registration, RegistrationKind, ScriptReport},
+        project::ProjectName,
+        script::{Declaration, HookRegistration, ModuleSet, RegistrationKind, ScriptHook, ScriptReport},
     },
 };
 use std::{
@@ -37,13 +37,13 @@ const RETRY_MS_MAX: u64 = 60_000;
 const REST_MS_MIN: u64 = 200;
 
 #[derive(Default)]
-pub(super) struct Timetable {
-    pub project: Project,
+pub(super) struct HookTimetable {
+    pub project: ProjectName,
     /// The term in which this node led. Set only after it has stopped leading. If it is set, only the queued `follower` hooks remain to be
     /// called.
     pub term_over: Option<u64>,
-    pub running: Option<Running<Hook>>,
-    pub queue: VecDeque<Hook>,
+    pub running: Option<RunningHook<ScriptHook>>,
+    pub queue: VecDeque<ScriptHook>,
     /// Version of the modules whose `configure` succeeded in this term.
     configured: Option<u64>,
     pub loaded: Option<Arc<ModuleSet>>,
@@ -51,8 +51,8 @@ pub(super) struct Timetable {
     failures: u32,
     retry_at: u64,
     /// The hook that caused the error in the status. The error is cleared when this hook succeeds.
-    failing: Option<Hook>,
-    registered: Vec<Registration>,
+    failing: Option<ScriptHook>,
+    registered: Vec<HookRegistration>,
     /// When each `every` timer is due next, and how many times in a row it has failed.
     timers: BTreeMap<u32, u64>,
     timer_failures: BTreeMap<u32, u32>,
@@ -63,19 +63,19 @@ pub(super) struct Timetable {
     dropped: u64,
 }
 
-impl Timetable {
+impl HookTimetable {
     /// A timetable whose script gets all events with an id above `event`.
-    pub(super) fn new(project: Project, event: u64) -> Timetable {
-        Timetable { project, event, ..Timetable::default() }
+    pub(super) fn new(project: ProjectName, event: u64) -> HookTimetable {
+        HookTimetable { project, event, ..HookTimetable::default() }
     }
 
     /// The timetable after this node has stopped leading. It contains only the hooks that react to the loss of leadership.
-    pub(crate) fn after_term(self, term: u64, event: &Event) -> Timetable {
+    pub(crate) fn after_term(self, term: u64, event: &Event) -> HookTimetable {
         let listens = |kind: &RegistrationKind| matches!(kind, RegistrationKind::On { event: wanted } if event.matches(wanted));
         let listeners = self.registered.iter().filter(|registration| listens(&registration.kind));
-        let registered = listeners.map(|one| Hook::Registered { number: one.number, argument: json::event(event) });
-        let queue = std::iter::once(Hook::Follower).chain(registered).collect();
-        Timetable { project: self.project, loaded: self.loaded, term_over: Some(term), queue, ..Timetable::default() }
+        let registered = listeners.map(|one| ScriptHook::Registered { number: one.number, argument: json::event(event) });
+        let queue = std::iter::once(ScriptHook::Follower).chain(registered).collect();
+        HookTimetable { project: self.project, loaded: self.loaded, term_over: Some(term), queue, ..HookTimetable::default() }
     }
 
     /// The script's name in log messages.
@@ -118,34 +118,34 @@ impl Timetable {
             *seen = state.key(&self.project, name).map(|record| record.version);
         }
         for (number, argument) in due {
-            self.enqueue(Hook::Registered { number, argument }, outbox);
+            self.enqueue(ScriptHook::Registered { number, argument }, outbox);
         }
     }
 
     /// Queues a call. A timer call is dropped if the previous one is still queued or running. If the queue is full, the oldest call is
     /// dropped.
-    fn enqueue(&mut self, hook: Hook, outbox: &mut Outbox) {
+    fn enqueue(&mut self, hook: ScriptHook, outbox: &mut Outbox) {
         let running = self.running.iter().map(|running| &running.request);
-        let is_tick = matches!(&hook, Hook::Registered { number, .. } if self.timers.contains_key(number));
+        let is_tick = matches!(&hook, ScriptHook::Registered { number, .. } if self.timers.contains_key(number));
         if is_tick && running.chain(&self.queue).any(|waiting| *waiting == hook) {
             return;
         }
         if self.queue.len() >= SCRIPT_CALLS_MAX {
-            let oldest = self.queue.iter().position(|hook| matches!(hook, Hook::Registered { .. }));
+            let oldest = self.queue.iter().position(|hook| matches!(hook, ScriptHook::Registered { .. }));
             let Some(oldest) = oldest else { return };
             self.queue.remove(oldest);
             self.dropped += 1;
             if self.dropped.is_power_of_two() {
                 let text = format!("{} is too slow: {} of its calls were dropped so far in this term", self.script(), self.dropped);
-                outbox.log(Level::Warn, text);
+                outbox.log(LogLevel::Warn, text);
             }
         }
         self.queue.push_back(hook);
     }
 }
 
-impl Scripting {
-    pub(super) fn notice_new_modules(&mut self, timetable: &mut Timetable, state: &State, outbox: &mut Outbox) {
+impl HookScheduler {
+    pub(super) fn notice_new_modules(&mut self, timetable: &mut HookTimetable, state: &State, outbox: &mut Outbox) {
         let (loaded, rights) = timetable.loaded.as_ref().map_or((0, None), |set| (set.version, set.rights));
         let Some(script) = state.script_of(&timetable.project).filter(|script| (script.version, script.rights()) != (loaded, rights))
         else {
@@ -159,13 +159,13 @@ impl Scripting {
     }
 
     /// Ends the project's executors and forgets what its script registered.
-    pub(super) fn reset_script(&mut self, timetable: &mut Timetable, outbox: &mut Outbox) {
+    pub(super) fn reset_script(&mut self, timetable: &mut HookTimetable, outbox: &mut Outbox) {
         self.end_executors(timetable.project.clone(), outbox);
-        let Timetable { project, loaded, failing, event, dropped, .. } = std::mem::take(timetable);
-        *timetable = Timetable { project, loaded, failing, event, dropped, ..Timetable::default() };
+        let HookTimetable { project, loaded, failing, event, dropped, .. } = std::mem::take(timetable);
+        *timetable = HookTimetable { project, loaded, failing, event, dropped, ..HookTimetable::default() };
     }
 
-    pub(super) fn timetable_deadline(&self, timetable: &Timetable, state: &State, now: u64) -> Option<u64> {
+    pub(super) fn timetable_deadline(&self, timetable: &HookTimetable, state: &State, now: u64) -> Option<u64> {
         let unfinished = || {
             let led = state.script_of(&timetable.project).is_some_and(|script| self.term <= Some(script.led_term));
             timetable.loaded.as_ref().is_some_and(|set| timetable.configured != Some(set.version) || !led)
@@ -175,25 +175,25 @@ impl Scripting {
     }
 
     /// Returns `configure` or `leader` if one of them is due now. These two hooks run before all queued calls.
-    pub(super) fn due_once(&self, timetable: &Timetable, state: &State, now: u64) -> Option<Hook> {
+    pub(super) fn due_once(&self, timetable: &HookTimetable, state: &State, now: u64) -> Option<ScriptHook> {
         let (term, set) = (self.term?, timetable.loaded.as_ref()?);
         if now < timetable.retry_at {
             return None;
         }
         if timetable.configured != Some(set.version) {
-            return Some(Hook::Configure);
+            return Some(ScriptHook::Configure);
         }
         let script = state.script_of(&timetable.project)?;
-        (script.led_term < term && script.applied == set.version).then_some(Hook::Leader)
+        (script.led_term < term && script.applied == set.version).then_some(ScriptHook::Leader)
     }
 }
 
 impl Replica {
-    pub(super) fn hook_ended(&mut self, timetable: &mut Timetable, outcome: Result<ScriptReport, String>) {
-        let Some(Running { request: hook, .. }) = timetable.running.take() else { return };
+    pub(super) fn hook_ended(&mut self, timetable: &mut HookTimetable, outcome: Result<ScriptReport, String>) {
+        let Some(RunningHook { request: hook, .. }) = timetable.running.take() else { return };
         match outcome {
             Err(error) if timetable.term_over.is_some() => {
-                self.outbox.log(Level::Warn, format!("{} failed in `follower()`: {error}", timetable.script()));
+                self.outbox.log(LogLevel::Warn, format!("{} failed in `follower()`: {error}", timetable.script()));
             }
             Ok(_) if timetable.term_over.is_some() => {}
             Ok(report) => return self.hook_succeeded(timetable, hook, report),
@@ -204,28 +204,28 @@ impl Replica {
         }
     }
 
-    fn hook_succeeded(&mut self, timetable: &mut Timetable, hook: Hook, report: ScriptReport) {
-        if matches!(hook, Hook::Configure | Hook::Leader) {
+    fn hook_succeeded(&mut self, timetable: &mut HookTimetable, hook: ScriptHook, report: ScriptReport) {
+        if matches!(hook, ScriptHook::Configure | ScriptHook::Leader) {
             (timetable.failures, timetable.retry_at) = (0, 0);
         }
         let failed = timetable.failing.take_if(|failing| is_same_hook(failing, &hook)).is_some();
         let shown = || self.state.script_of(&timetable.project).is_some_and(|script| !script.error.is_empty());
-        if failed || (hook == Hook::Configure && shown()) {
+        if failed || (hook == ScriptHook::Configure && shown()) {
             self.propose_for_script(timetable, ProjectChange::ScriptError(String::new()));
         }
         for number in &report.stopped {
             timetable.timers.remove(number);
         }
-        if hook == Hook::Configure {
+        if hook == ScriptHook::Configure {
             // Earlier failures belong to a script that is no longer loaded.
             timetable.failing = None;
         }
         match hook {
-            Hook::Configure => self.configured(timetable, report),
-            Hook::Registered { number, .. } => {
+            ScriptHook::Configure => self.configured(timetable, report),
+            ScriptHook::Registered { number, .. } => {
                 timetable.timer_failures.remove(&number);
             }
-            Hook::Leader => {
+            ScriptHook::Leader => {
                 if let Some(term) = self.script.term {
                     self.propose_for_script(timetable, ProjectChange::ScriptLed(term));
                     // Do not call the hook again before this entry is applied.
@@ -236,7 +236,7 @@ impl Replica {
         }
     }
 
-    fn configured(&mut self, timetable: &mut Timetable, report: ScriptReport) {
+    fn configured(&mut self, timetable: &mut HookTimetable, report: ScriptReport) {
         let Some(version) = timetable.loaded.as_ref().map(|set| set.version) else { return };
         let now = self.now.mono;
         timetable.configured = Some(version);
@@ -264,7 +264,7 @@ impl Replica {
         self.declare(timetable, version, declared);
     }
 
-    fn declare(&mut self, timetable: &mut Timetable, version: u64, declaration: Declaration) {
+    fn declare(&mut self, timetable: &mut HookTimetable, version: u64, declaration: Declaration) {
         let (bytes, most) = (codec::encoded_len(&declaration), self.state.capacity().declaration_bytes);
         if bytes > most {
             // The declaration is too large for the log. The proposal would be refused and repeated, but the user would not see why. So
@@ -278,19 +278,19 @@ impl Replica {
         }
     }
 
-    pub(super) fn cannot_declare(&mut self, timetable: &mut Timetable, why: String) {
-        self.hook_failed(timetable, Hook::Configure, why);
+    pub(super) fn cannot_declare(&mut self, timetable: &mut HookTimetable, why: String) {
+        self.hook_failed(timetable, ScriptHook::Configure, why);
         // The same declaration would be refused again, so wait for new modules or a reload.
         timetable.retry_at = u64::MAX;
     }
 
-    fn hook_failed(&mut self, timetable: &mut Timetable, hook: Hook, error: String) {
-        self.outbox.log(Level::Warn, format!("{} failed: {error}", timetable.script()));
-        if matches!(hook, Hook::Configure | Hook::Leader) {
+    fn hook_failed(&mut self, timetable: &mut HookTimetable, hook: ScriptHook, error: String) {
+        self.outbox.log(LogLevel::Warn, format!("{} failed: {error}", timetable.script()));
+        if matches!(hook, ScriptHook::Configure | ScriptHook::Leader) {
             timetable.failures += 1;
             timetable.retry_at = self.now.mono + (RETRY_MS_MIN << (timetable.failures - 1).min(10)).min(RETRY_MS_MAX);
         }
-        if let Hook::Registered { number, .. } = hook
+        if let ScriptHook::Registered { number, .. } = hook
             && let Some(due) = timetable.timers.get_mut(&number)
         {
             let failures = timetable.timer_failures.entry(number).or_default();
@@ -304,18 +304,18 @@ impl Replica {
         }
     }
 
-    fn propose_for_script(&mut self, timetable: &mut Timetable, change: ProjectChange) {
+    fn propose_for_script(&mut self, timetable: &mut HookTimetable, change: ProjectChange) {
         let Some(term) = self.script.term else { return };
         let declares = matches!(change, ProjectChange::Declare { .. });
         let refused = self.propose(None, Some(term), Command::within(timetable.project.clone(), change)).err();
         let why = match &refused {
-            Some(Refusal::NoRoom(why)) => Some(why.clone()),
-            Some(Refusal::NotYet) => Some(format!("the script uses a feature that older programs cannot read: {NOT_YET}")),
+            Some(ProposeError::NoRoom(why)) => Some(why.clone()),
+            Some(ProposeError::NotYet) => Some(format!("the script uses a feature that older programs cannot read: {NOT_YET}")),
             _ => None,
         };
         if let Some(why) = why.filter(|_| declares) {
             timetable.configured = None;
-            self.hook_failed(timetable, Hook::Configure, why);
+            self.hook_failed(timetable, ScriptHook::Configure, why);
         } else if refused.is_some() {
             // Treat this like a failed run, and repeat it.
             timetable.configured = None;
@@ -325,7 +325,7 @@ impl Replica {
 }
 
 /// Converts an event for a project's script, which uses short names. Returns `None` for events of other projects.
-fn event_for_project(project: &Project, event: &Event) -> Option<Event> {
+fn event_for_project(project: &ProjectName, event: &Event) -> Option<Event> {
     let subject = match event.project() {
         None => event.subject.clone(),
         Some(of) if disco_model::event::is_also_for_first(&event.name) && (project.is_first() || of == *project) => event.subject.clone(),
@@ -337,9 +337,9 @@ fn event_for_project(project: &Project, event: &Event) -> Option<Event> {
     Some(Event { subject, ..event.clone() })
 }
 
-fn is_same_hook(one: &Hook, other: &Hook) -> bool {
+fn is_same_hook(one: &ScriptHook, other: &ScriptHook) -> bool {
     match (one, other) {
-        (Hook::Registered { number: a, .. }, Hook::Registered { number: b, .. }) => a == b,
+        (ScriptHook::Registered { number: a, .. }, ScriptHook::Registered { number: b, .. }) => a == b,
         _ => one == other,
     }
 }
