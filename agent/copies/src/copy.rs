@@ -97,7 +97,7 @@ pub fn copy(
 fn top<'a>(name: &'a str, path: &'a Path) -> Result<SourceFolder<'a>, Error> {
     let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
     if name.is_empty() || name.starts_with('.') || name.contains(|letter: char| matches!(letter, '/' | '\\' | '"') || letter.is_control()) {
-        return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, format!("`{name}` is not a valid name for a folder in a copy"))));
+        return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, format!("`{name}` is not a valid name for a folder in a backup"))));
     }
     let folder = open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).map_err(|error| failed(error.into()))?;
     Ok(SourceFolder { name, path, folder })

@@ -38,6 +38,6 @@ impl Spool<'_> {
     pub(crate) fn overflow(self) -> Error {
         let cause = if self.room < BYTES_MIN { "is nearly full" } else { "must hold it" };
         let limit = format!("{} MiB, because the disk of {} {cause}", self.bytes_max() >> 20, self.folder.display());
-        Error::TooMuch { what: "the data that changed during the copy".to_owned(), limit }
+        Error::TooMuch { what: "the data that changed during the backup".to_owned(), limit }
     }
 }

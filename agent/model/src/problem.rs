@@ -111,7 +111,7 @@ coded! {
 
 use Problem::*;
 
-const GIVE_UP: &str = "`disco volume move` takes a volume to another node, and `disco volume rm` gives up its data";
+const GIVE_UP: &str = "`disco volume move` takes a volume to another node, and `disco volume rm` puts it into the trash";
 
 /// The way out for a node whose store or keys are damaged.
 pub const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. Then remove this node with `disco node rm`, \
@@ -234,7 +234,7 @@ impl fmt::Display for Problem {
         let because = |why: &Option<String>| why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
         let after = |ms: &u64, why: &Option<String>| format!("after {}: {}", rough(*ms), why.as_deref().unwrap_or("no answer yet"));
         let terminate = |node: &str| format!("`disco node rm {node}` terminates the machine, which frees the disk");
-        let restore = |volume: &str| format!("`disco volume restore {volume} --to NODE` restores the newest copy in another zone");
+        let restore = |volume: &str| format!("`disco volume restore {volume} --to NODE` restores the newest backup in another zone");
         match self {
             NoLeader { why } => f.write_str(why),
             NodeLost { node, why, copied_volume, copy_age_ms, kept_because } => {
@@ -243,7 +243,7 @@ impl fmt::Display for Problem {
                     write!(
                         f,
                         "; its services may still run and write there. Only if its machine is off and will not return, `disco volume \
-                         restore {name}` continues with the newest copy of volume {name}, which is {age} old"
+                         restore {name}` continues with the newest backup of volume {name}, which is {age} old"
                     )?;
                 }
                 kept_because.iter().try_for_each(|why| write!(f, "; its machine is not replaced, because {why}"))
@@ -341,13 +341,13 @@ impl fmt::Display for Problem {
                  net.netfilter.nf_conntrack_max there, or let programs reuse their connections"
             ),
             VisitorMemoryFull { node } => {
-                write!(f, "node {node} refuses visitors, because they take half of its memory: give it more, or add nodes")
+                write!(f, "node {node} refuses clients, because they take half of its memory: give it more, or add nodes")
             }
             VisitorFilesFull { node } => {
-                write!(f, "node {node} refuses visitors, because it may open no more files: raise `LimitNOFILE` or `ulimit -Hn` there")
+                write!(f, "node {node} refuses clients, because it may open no more files: raise `LimitNOFILE` or `ulimit -Hn` there")
             }
             VisitorShareFull { node, service } => {
-                write!(f, "node {node} refuses visitors of {service}, to keep room for other services: give it more memory, or add nodes")
+                write!(f, "node {node} refuses clients of {service}, to keep room for other services: give it more memory, or add nodes")
             }
             VisitorAddressFull { node, address } => {
                 write!(f, "node {node} refuses further connections from {address}: if that is your proxy, add it to `trusted_proxies`")
@@ -498,25 +498,29 @@ impl fmt::Display for Problem {
                  {disk}` deletes it"
             ),
             CopyOverdue { volume, age_ms: Some(ms), why } => {
-                write!(f, "the newest copy of volume {volume} is {} old{}", rough(*ms), because(why))
+                write!(f, "the newest backup of volume {volume} is {} old{}", rough(*ms), because(why))
             }
-            CopyOverdue { volume, age_ms: None, why } => write!(f, "volume {volume} has no copy{}", because(why)),
+            CopyOverdue { volume, age_ms: None, why } => write!(f, "volume {volume} has no backup{}", because(why)),
             VolumeShrunk { volume, bytes, had_bytes, snapshot } => write!(
                 f,
-                "volume {volume} has lost most of its data or files (its copy has {}, and had {}), so the older copies stay: {} brings \
+                "volume {volume} has lost most of its data or files (its backup has {}, and had {}), so the older backups stay: {} brings \
                  the data back, and `disco volume backup {volume} --accept` says that it is meant",
                 size(*bytes),
                 size(*had_bytes),
                 restore_command(volume, snapshot)
             ),
             VolumeWritesDropped { volume, copy_age_ms, newer } => {
-                write!(f, "volume {volume} lacks acknowledged writes: `on_loss` has restored a copy that was {} old", rough(*copy_age_ms))?;
+                write!(
+                    f,
+                    "volume {volume} lacks acknowledged writes: `on_loss` has restored a backup that was {} old",
+                    rough(*copy_age_ms)
+                )?;
                 if let Some(newer) = newer {
                     write!(f, ". The later writes are in {newer}, which `disco volume ls` shows")?;
                 }
                 write!(f, "; `disco volume accept {volume}` says that you have seen this")
             }
-            BucketKeyMissing { bucket, why } => write!(f, "copies to s3://{bucket} need a key: {why}"),
+            BucketKeyMissing { bucket, why } => write!(f, "backups to s3://{bucket} need a key: {why}"),
             BackupFails { bucket, why } => write!(f, "cannot store the cluster's backup in s3://{bucket}: {why}"),
             CertificateFails { name, why } => write!(f, "no new certificate for {name}: {why}"),
             DnsFails { name, why } if name.contains(':') => write!(f, "cannot publish the managers at {name}: {why}"),

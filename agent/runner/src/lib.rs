@@ -207,7 +207,7 @@ impl PreparedRunner {
             log::error!("cannot delete damaged layers of images: {error}");
         }
         if let Err(error) = copies::process::resume_all(folder.clone()).await {
-            log::error!("cannot resume the tasks that were paused for a copy: {error}");
+            log::error!("cannot resume the tasks that were paused for a backup: {error}");
         }
         let lease = lease::NodeLease::read(&folder);
         let switch = SharedSwitch::find(folder.clone());

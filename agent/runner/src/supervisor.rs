@@ -195,7 +195,7 @@ impl Supervisor {
                 }
                 Message::RenewalLate => {
                     if let Some(wish) = self.renewal.take_if(|wish| wish.asked.elapsed() >= RENEWS_WITHIN) {
-                        let why = "this node is unpacking an image, starting a container or copying a volume: try again later";
+                        let why = "this node is unpacking an image, starting a container or backing up a volume: try again later";
                         // If this fails, the process that asked is gone.
                         let _ = wish.refuse(&io::Error::new(ErrorKind::TimedOut, why)).await;
                     }

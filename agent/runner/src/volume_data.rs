@@ -66,7 +66,7 @@ pub(super) async fn serve(
             // `status` is set only if the copy process failed. The daemon needs no error reply, because it notices that the connection ends
             // early.
             if let Some(status) = status {
-                log::warn!("the process that copies volumes has failed ({status:?})");
+                log::warn!("the process that backs up volumes has failed ({status:?})");
             }
             return Ok(());
         }

@@ -93,7 +93,7 @@ impl Access {
             return Err(refused.because(why).hint("use another folder; to forget the cluster here, remove .disco"));
         }
         if context.file(JOURNAL).exists() {
-            return Err(refused.because("this folder created the cluster, and has more rights than the line gives"));
+            return Err(refused.because("this folder created the cluster, and has more permissions than the line gives"));
         }
         context.make_disco()?;
         context.write_identity(&self.identity())?;

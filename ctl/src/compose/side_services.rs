@@ -17,7 +17,7 @@ const UPDATES: &str = "`disco service update --all` gets newer images";
 const LOGS: &str = "`disco logs` and `disco ui` show the logs";
 /// The last part of an image's name, and what replaces it.
 const SIDES: [(&str, &str); 10] = [
-    (TRAEFIK, "the nodes route visitors to each service with `public`"),
+    (TRAEFIK, "the nodes route clients to each service with `public`"),
     ("watchtower", UPDATES),
     ("diun", UPDATES),
     ("wud", UPDATES),

@@ -24,7 +24,7 @@ impl Project {
     /// and runs only in a cluster with that name. Likewise, `to: "s3"` runs only on AWS.
     pub fn check_restored_options(&self, Options { name, provider, .. }: &Options) -> Result<(), Failure> {
         if let Some(bucket) = self.backup.iter().flat_map(ClusterBackup::own_buckets).find(|_| provider != "aws") {
-            return Err(Failure::negative(format!("the copies are in bucket {}, which only nodes on AWS can use", plain(&bucket.path)))
+            return Err(Failure::negative(format!("the backups are in bucket {}, which only nodes on AWS can use", plain(&bucket.path)))
                 .hint("restore with an AwsProvider in client.js, in the bucket's account"));
         }
         let Some(wanted) = self.backup.as_ref().filter(|backup| backup.state.name != *name).map(|backup| plain(&backup.state.name)) else {

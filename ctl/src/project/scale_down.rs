@@ -53,5 +53,5 @@ pub async fn confirm(out: Out, yes: bool, status: &v1::Status, leaving: &[&v1::N
         return Ok(());
     }
     Err(Failure::negative("the number of nodes was not changed")
-        .hint("keep the copies in a bucket (docs/backups.md), or give them up with --yes"))
+        .hint("keep the backups in a bucket (docs/backups.md), or delete them with --yes"))
 }

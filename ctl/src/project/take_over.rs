@@ -64,7 +64,7 @@ impl Project {
         let found = Failure::negative(format!("{} of another cluster, {shown}", stranger.machines));
         if self.backup.is_some() {
             return Err(found.because("a restore needs new machines, and the services of that cluster must not run twice").hint(
-                "its machines may have newer data than the copies, so restore onto other machines if you can. Otherwise save the folders of \
+                "its machines may have newer data than the backups, so restore onto other machines if you can. Otherwise save the folders of \
                  its volumes, then wipe or terminate the machines. To use that cluster again, run `disco bootstrap` in a new folder",
             ));
         }

@@ -90,13 +90,13 @@ fn of_visitors(page: &mut Page, usage: &v1::UsageReply) {
         let counts = usage.nodes.iter().flat_map(|node| node.visitors.iter().map(move |count| (node, count)));
         counts.map(move |(node, count)| ([("service", &*count.service), ("node", &*node.name)], value(count)))
     };
-    page.family("disco_requests_total", "Requests from external visitors.", each(|count| count.requests));
+    page.family("disco_requests_total", "Requests from external clients.", each(|count| count.requests));
     page.family("disco_request_errors_total", "Requests answered with a status of 500 or above.", each(|count| count.errors));
     let loads = || usage.nodes.iter().filter_map(|node| Some((&*node.name, node.visitor_load.as_ref()?)));
     let each = |value: fn(&v1::VisitorLoad) -> u64| loads().map(move |(node, load)| ([("node", node)], value(load)));
-    page.family("disco_visitor_connections", "Open connections of visitors.", each(|load| load.connections));
+    page.family("disco_visitor_connections", "Open connections of clients.", each(|load| load.connections));
     page.family("disco_visitor_memory_bytes", "Memory that their connections and requests are charged.", each(|load| load.bytes));
-    page.family("disco_visitor_memory_max_bytes", "Memory that visitors may take.", each(|load| load.bytes_max));
+    page.family("disco_visitor_memory_max_bytes", "Memory that clients may take.", each(|load| load.bytes_max));
     let refused =
         loads().flat_map(|(node, load)| load.refused.iter().map(move |(limit, count)| ([("node", node), ("limit", &**limit)], *count)));
     page.family("disco_visitor_refusals_total", "Connections and requests that were refused at a limit.", refused);

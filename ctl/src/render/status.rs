@@ -14,14 +14,10 @@ use std::fmt::Write as _;
 const EVENTS_SHOWN: usize = 8;
 
 /// The blocks that may be shortened to fit a small terminal, from most to least important: nodes, services, instances and events.
-pub const EXPENDABLE: [ShrinkableBlock; 4] = [First(1), First(2), First(3), Last(5)];
+pub const EXPENDABLE: [ShrinkableBlock; 4] = [First(3), First(4), First(5), Last(7)];
 
-pub fn screen(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
-    blocks(status, now_ms, paint).concat()
-}
-
-/// The parts of the screen, from top to bottom.
-pub fn blocks(status: &v1::Status, now_ms: u64, paint: Paint) -> Vec<String> {
+/// The parts of the screen, from top to bottom. `sites` shows the addresses of the public services.
+pub fn blocks(status: &v1::Status, sites: String, now_ms: u64, paint: Paint) -> Vec<String> {
     let block = |is_there: bool, text: &dyn Fn() -> String| if is_there { format!("\n{}", text()) } else { String::new() };
     let problems = || {
         let lines = status.problems.iter().map(|problem| format!("  {}\n", paint.yellow(&plain(problem))));
@@ -36,10 +32,12 @@ pub fn blocks(status: &v1::Status, now_ms: u64, paint: Paint) -> Vec<String> {
     let notes: String = status.notes.iter().chain(&old).map(|note| format!("\n{}\n", plain(note))).collect();
     vec![
         headline(status, paint),
+        block(!status.problems.is_empty(), &problems),
+        sites,
         block(true, &|| nodes(status, now_ms, paint)),
         block(!status.services.is_empty(), &|| services::screen(&status.services, &status.nodes, paint)),
         block(!status.instances.is_empty(), &|| instances(&status.instances, &status.nodes, paint)),
-        block(!status.problems.is_empty(), &problems) + &notes,
+        notes,
         block(!status.events.is_empty(), &events),
         block(!status.certificates.is_empty(), &|| certificates(&status.certificates, now_ms, paint)),
     ]
@@ -51,7 +49,7 @@ pub fn is_ready(node: &v1::Node) -> bool {
 }
 
 /// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`
-fn headline(status: &v1::Status, paint: Paint) -> String {
+pub fn headline(status: &v1::Status, paint: Paint) -> String {
     // Without a problem, nothing is wrong with a node behind a router.
     let ready = status.nodes.iter().filter(|n| n.state == "ready" || status.problems.is_empty() && is_ready(n)).count();
     let managers = status.nodes.iter().filter(|n| n.role == "manager").count();
@@ -186,9 +184,14 @@ mod tests {
     use crate::render::samples;
 
     #[test]
-    fn one_screen_shows_the_leader_the_problems_and_the_events() {
+    fn the_screen_begins_with_the_problems_and_the_sites() {
         let expected = "\
 cluster lab 00000000: leader n1, 1 of 3 nodes ready, 2 managers
+
+problems
+  node n2 is lost: silent for 5 s
+
+the sites
 
 NODE  ID        ADDRESS          ROLE     STATE  SINCE  TASKS
 n1    00000000  127.80.3.1:5080  manager  ready  61s    2      leader
@@ -200,15 +203,12 @@ web      2/2      2        127.80.3.1:41001 127.80.3.1:41002
 INSTANCE  ADDRESS     STATE    WANTED   NODE  PROBLEM
 i-2       127.80.3.2  stopped  running  n2    no?[31m space
 
-problems
-  node n2 is lost: silent for 5 s
-
 last events
    12s ago  node.lost            n2  silent for 5 s
 ";
         let web = samples::service("web", 2, "done", &[("running", 2, true), ("running", 2, true), ("exited", 1, false)]);
         let status = v1::Status { services: vec![web], ..samples::status() };
-        assert_eq!(screen(&status, 62_000, Paint::off()), expected);
+        assert_eq!(blocks(&status, "\nthe sites\n".into(), 62_000, Paint::off()).concat(), expected);
     }
 
     #[test]
@@ -227,7 +227,7 @@ example.org  missing      -           set an A record
     #[test]
     fn the_headline_says_that_there_is_no_leader() {
         let status = v1::Status { leader: None, ..samples::status() };
-        assert!(screen(&status, 0, Paint::off()).starts_with("cluster lab 00000000: no leader, 1 of 3"));
+        assert!(headline(&status, Paint::off()).starts_with("cluster lab 00000000: no leader, 1 of 3"));
     }
 
     #[test]

@@ -36,22 +36,22 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         let note = match node {
             _ if volume.disk.is_some() && !volume.moves_to.is_empty() => moves(volume, status),
             _ if volume.disk.is_some() => {
-                let failed = problem(volume).map(|why| format!("no new copy: {why}"));
+                let failed = problem(volume).map(|why| format!("no new backup: {why}"));
                 disk(volume).into_iter().chain(failed).collect::<Vec<_>>().join("; ")
             }
-            None if newest(volume).is_some() => format!("its node is gone; `disco volume restore {}` goes on with the copy", volume.name),
+            None if newest(volume).is_some() => format!("its node is gone; `disco volume restore {}` goes on with the backup", volume.name),
             None => "its node was removed".to_owned(),
             Some(node) if node.state == "lost" && newest(volume).is_some() => {
-                format!("{} is lost; `disco volume restore {}` goes on with the copy", node.name, volume.name)
+                format!("{} is lost; `disco volume restore {}` goes on with the backup", node.name, volume.name)
             }
             Some(node) if node.state == "lost" => format!("{} is lost", node.name),
             Some(_) if !volume.moves_to.is_empty() => moves(volume, status),
             Some(_) => {
-                shrunk(volume).or_else(|| problem(volume).map(|why| format!("no new copy: {why}"))).unwrap_or_else(|| {
+                shrunk(volume).or_else(|| problem(volume).map(|why| format!("no new backup: {why}"))).unwrap_or_else(|| {
                     match newest(volume) {
-                        _ if volume.left_out => "not copied, except by `disco volume backup`".into(),
-                        None => "its data has no copy yet".into(),
-                        Some(copies) if copies.of_other_data => "its data was replaced after this copy".into(),
+                        _ if volume.left_out => "not backed up, except by `disco volume backup`".into(),
+                        None => "its data has no backup yet".into(),
+                        Some(copies) if copies.of_other_data => "its data was replaced after this backup".into(),
                         Some(_) => standby(volume, status).map(|standby| format!("standby {standby}")).unwrap_or_default(),
                     }
                 })
@@ -65,19 +65,19 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         let note = match volume.deleted_ms.checked_sub(now_ms) {
             Some(_) if volume.import.is_some() => "its data is arriving".to_owned(),
             None if volume.deleted_ms == 0 => format!(
-                "a copy has taken its place, and may be older; `disco volume restore {0}` or `disco volume rm {0}`",
+                "a backup has taken its place, and may be older; `disco volume restore {0}` or `disco volume rm {0}`",
                 numbered(volume)
             ),
             None => "its data is being deleted".to_owned(),
             Some(left) if volume.replaced => format!("moved or replaced; this old data is deleted in {}", age(left, 0)),
-            Some(left) => format!("given up, deleted in {}; `disco volume restore {}`", age(left, 0), numbered(volume)),
+            Some(left) => format!("in the trash, deleted in {}; `disco volume restore {}`", age(left, 0), numbered(volume)),
         };
         let note = disk(volume).into_iter().chain([note]).collect::<Vec<_>>().join("; ");
         table.row(&[&numbered(volume), node_of(volume, status), "-", &age(now_ms, volume.made_ms), "-", "-", &note]);
     }
     for left in &status.left_copies {
         let note =
-            format!("removed; its copies are deleted in {}, or by `disco volume forget {}`", age(left.deleted_ms, now_ms), left.name);
+            format!("removed; its backups are deleted in {}, or by `disco volume forget {}`", age(left.deleted_ms, now_ms), left.name);
         table.row(&[&left.name, "-", "-", "-", &copy(left), "-", &note]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
@@ -109,8 +109,8 @@ impl ListedCopy<'_> {
         let time = local_time::written(self.at_ms, local_time::zone(self.at_ms));
         match self.snapshot {
             // A restored cluster knows only the copies from before its backup.
-            disco_model::volumes::copies::LATEST => format!("a copy of {time} or later"),
-            id => format!("the copy {} of {time}", short(id)),
+            disco_model::volumes::copies::LATEST => format!("a backup of {time} or later"),
+            id => format!("the backup {} of {time}", short(id)),
         }
     }
 }
@@ -130,7 +130,7 @@ pub fn shrunk(volume: &v1::Volume) -> Option<String> {
 pub fn doubt(volume: &v1::Volume) -> Option<String> {
     let replaced = format!("has data that was replaced since: `disco volume copies {}` lists the others", volume.name);
     let doubt = shrunk(volume).or(newest(volume)?.of_other_data.then_some(replaced))?;
-    Some(format!("warning: the newest copy of {} {doubt}", volume.name))
+    Some(format!("warning: the newest backup of {} {doubt}", volume.name))
 }
 
 /// How long the newest copy has paused the services.
@@ -140,14 +140,14 @@ pub fn pause(volume: &v1::Volume) -> Option<String> {
 
 /// `n3 is ready`
 fn standby(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
-    let state = if volume.standby_ready { "is ready" } else { "lacks the newest copy" };
+    let state = if volume.standby_ready { "is ready" } else { "lacks the newest backup" };
     (!volume.standby.is_empty()).then(|| format!("{} {state}", name_of(&volume.standby, &status.nodes)))
 }
 
 /// For the question before a volume is given up. Empty, or it begins with `; `.
 pub fn fate_of_copies(volume: &v1::Volume) -> String {
     let stay = volume.kept_ms > 0 && !copies(volume).is_empty();
-    if stay { format!("; its copies are deleted after {}", age(volume.kept_ms, 0)) } else { String::new() }
+    if stay { format!("; its backups are deleted after {}", age(volume.kept_ms, 0)) } else { String::new() }
 }
 
 /// The copies that would be lost with a node, like `ALL copies of volume data`.
@@ -155,7 +155,7 @@ pub fn copies_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Ite
     status.volumes.iter().chain(&status.left_copies).filter_map(move |volume| {
         let places = || volume.copies.iter().filter(|copies| copies.at_ms > 0).map(|copies| copies.node.as_str());
         let which = if places().all(|place| place == node) { "ALL" } else { "some" };
-        places().any(|place| place == node).then(|| format!("{which} copies of volume {}", volume.name))
+        places().any(|place| place == node).then(|| format!("{which} backups of volume {}", volume.name))
     })
 }
 
@@ -254,7 +254,7 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
     lines.push(("used by", if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") }));
     if let Some(copies) = newest(volume) {
         let (age, node) = (age(now_ms, copies.at_ms), keeper_of(copies, status));
-        lines.push(("newest copy", format!("{age} ago on {node}, {}; snapshot {}", size(copies.bytes), copies.snapshot)));
+        lines.push(("newest backup", format!("{age} ago on {node}, {}; snapshot {}", size(copies.bytes), copies.snapshot)));
     }
     let grows =
         if newest(volume).is_some_and(|copies| copies.cloned) { "with clones" } else { "without clones, so it grows with the data" };

@@ -76,7 +76,7 @@ def restore_with_restic(stage: Stage, text: str) -> None:
     as_if_installed(stage, "n3")
     said = type_in(commands(text)[0][0], stage.home)
     if not (found := re.search(r"^(\w+) +(copies/\d+) on n3$", said, re.M)):
-        raise Failed(f"no copy is on n3:\n{said}")
+        raise Failed(f"no backup is on n3:\n{said}")
     os.environ.update(RESTIC_PASSWORD=found[1], RESTIC_CACHE_DIR=str(stage.work / "restic"))
     for line, _ in commands(swapped(text, {"copies/12": found[2], "sudo ": ""}))[1:]:
         type_in(line, stage.home)

@@ -77,7 +77,7 @@ class Sites(Disco):
         """The ingress of each node; first that on the node of this service's task."""
         instances = {node["id"]: node["instance"] for node in json.loads(self.disco(self.home, "node", "ls", "--json"))}
         near = instances[self.tasks(service)[0]["node"]]
-        becomes("ports for visitors", lambda: [len(listening(pid)) for pid in processes(self.work, "ingress")], [2] * self.nodes)
+        becomes("ports for clients", lambda: [len(listening(pid)) for pid in processes(self.work, "ingress")], [2] * self.nodes)
         pids = sorted(processes(self.work, "ingress"), key=lambda pid: instance(pid) != near)
         return [Front(*sorted(listening(pid), key=lambda port: 80 < port < 8880), [pid]) for pid in pids]
 

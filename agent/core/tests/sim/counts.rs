@@ -157,7 +157,7 @@ counts! {
     DiskCallsLate "old calls about disks that arrived again",
     DisksFollowed "services that continued with their disks on another machine",
     DisksDeleted "disks deleted",
-    CopiesFailed "copies of volumes that failed",
+    CopiesFailed "backups of volumes that failed",
     KeptForVolumes "requests refused because of volumes",
     RollsDone "updates done",
     RollsStopped "updates stopped",

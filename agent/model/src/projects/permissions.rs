@@ -162,7 +162,7 @@ impl Permissions {
         }
         if let Some(other) = spec.auth_services().find(|other| !project.owns(other)) {
             let other = project.short_name(other);
-            self.need(Permission::Projects, || format!("service `{name}` has its visitors checked by `{other}` of another project"))?;
+            self.need(Permission::Projects, || format!("service `{name}` has its clients checked by `{other}` of another project"))?;
         }
         if let Some(other) = spec.network_names().find(|other| !project.owns(other)) {
             let other = project.short_name(other);

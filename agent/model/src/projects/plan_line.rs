@@ -87,7 +87,7 @@ impl PlannedChange {
             FilesHeld { path, .. } => format!("files {path}"),
             SourceChanged { image } => format!("image {image}"),
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
-            CopiesChanged { .. } => "copies of volumes".into(),
+            CopiesChanged { .. } => "backups of volumes".into(),
             VolumeCopiesChanged { volume, .. }
             | VolumeMerged { volume, .. }
             | VolumeResized { volume, .. }

@@ -22,7 +22,7 @@ impl ServiceSpec {
             _ if range.max <= range.min => "`replicas.max` must be more than `min`; a fixed number is written like `replicas: 2`",
             _ if range.down_after_ms < 1_000 => "`replicas.down_after` must be at least \"1s\"",
             (None | Some(0), None | Some(0)) => "`replicas` needs the load for one task: `cpu: 70` (percent) or `requests: 100` (a second)",
-            (_, Some(_)) if self.public.is_none() => "`replicas.requests` counts the requests of visitors: add `public`, or use `cpu`",
+            (_, Some(_)) if self.public.is_none() => "`replicas.requests` counts the requests of clients: add `public`, or use `cpu`",
             _ if self.sleep_ms.is_some() => "a service cannot both sleep and follow the load: remove `sleep`, or give `replicas` a number",
             _ if self.restart.policy != RestartPolicy::Always => {
                 "a task that has ended takes no load, so a range of `replicas` needs `restart: { policy: \"always\" }`"

@@ -214,9 +214,9 @@ impl Bucket {
 impl fmt::Display for VolumeBackupOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.every_ms {
-            None => f.write_str("copies only by `disco volume backup`")?,
-            Some(DAY_MS) => f.write_str("a copy every night")?,
-            Some(every) => write!(f, "a copy every {}", duration(every))?,
+            None => f.write_str("backups only by `disco volume backup`")?,
+            Some(DAY_MS) => f.write_str("a backup every night")?,
+            Some(every) => write!(f, "a backup every {}", duration(every))?,
         }
         match self.pause_ms {
             COPY_PAUSE_MS => {}

@@ -43,13 +43,13 @@ impl UpdateCopy {
 
     fn failure(&self) -> Option<String> {
         let UpdateCopyStep::Failed(why) = &self.step else { return None };
-        Some(format!("volume {} was not copied before the update: {why}", self.volume))
+        Some(format!("volume {} was not backed up before the update: {why}", self.volume))
     }
 
     fn sentences(&self) -> impl Iterator<Item = String> {
         let way_back = |(copy, update): (Option<EarlierCopy>, &str)| {
             let (volume, at, command) = (&self.volume, utc(copy?.at_ms), restore_command(&self.volume, &copy?.snapshot()));
-            Some(format!("volume {volume} was copied before {update}, at {at}, and {command} brings that data back"))
+            Some(format!("volume {volume} was backed up before {update}, at {at}, and {command} brings that data back"))
         };
         self.failure().into_iter().chain([(self.earlier, "the earlier update"), (self.copy, "the update")].into_iter().filter_map(way_back))
     }
@@ -62,7 +62,7 @@ pub struct UpdateCopies<'a>(pub &'a [UpdateCopy]);
 impl UpdateCopies<'_> {
     /// Says so while the newest version waits for a copy.
     pub fn awaited(&self) -> Option<String> {
-        self.0.iter().find(|copy| copy.is_awaited()).map(|copy| format!("volume {} is being copied first", copy.volume))
+        self.0.iter().find(|copy| copy.is_awaited()).map(|copy| format!("volume {} is being backed up first", copy.volume))
     }
 
     /// Why the update must stop.

@@ -137,7 +137,7 @@ impl SupervisedProcess for IngressResources {
             self.watch.set_serving(false);
         }
         self.learn(IngressStatus {
-            problem: error.map(|error| format!("cannot run the process for visitors: {error}")),
+            problem: error.map(|error| format!("cannot run the process for clients: {error}")),
             ..IngressStatus::default()
         });
     }

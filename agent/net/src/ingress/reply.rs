@@ -46,9 +46,9 @@ impl Reply {
 
     pub(super) fn of_limit(limit: &VisitorLimit) -> Box<Reply> {
         Reply::busy(match limit {
-            VisitorLimit::Memory => "the server has too many visitors for its memory",
-            VisitorLimit::Files => "the server has too many visitors for its limit of open files",
-            VisitorLimit::Share(_) => "this site has too many visitors for its share of the server",
+            VisitorLimit::Memory => "the server has too many clients for its memory",
+            VisitorLimit::Files => "the server has too many clients for its limit of open files",
+            VisitorLimit::Share(_) => "this site has too many clients for its share of the server",
             VisitorLimit::Address(_) => "there are too many connections from your address",
         })
     }

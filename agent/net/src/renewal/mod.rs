@@ -250,7 +250,7 @@ impl ResidentProcesses {
             let Ok(to) = resident::connect(&socket).await else { continue };
             let given = async { ingress::give_links(&to, links::for_visitors(self.place()).await?).await };
             if let Err(error) = given.await {
-                log::warn!("cannot connect the process for visitors to the one for links: {error}");
+                log::warn!("cannot connect the process for clients to the one for links: {error}");
             }
         }
     }

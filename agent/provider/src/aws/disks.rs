@@ -56,7 +56,7 @@ impl AwsProvider {
 
     fn attach_disk(&self, id: &str, at: &DiskAttachment) -> Result<DiskAnswer, ProviderError> {
         let Some(disk) = self.disks(Filter::new("volume-id", [id]))?.pop() else {
-            return Ok(DiskAnswer::Waits(format!("EC2 does not list {id}; if it was deleted, `disco volume restore` restores a copy")));
+            return Ok(DiskAnswer::Waits(format!("EC2 does not list {id}; if it was deleted, `disco volume restore` restores a backup")));
         };
         Ok(match (place_of(&disk), state_of(&disk)) {
             (Some(place), _) if place != *at => DiskAnswer::Changed(DiskChange::Found(place)),
@@ -110,6 +110,6 @@ fn state_of(disk: &Volume) -> &str {
 }
 
 fn waits(disk: &Volume, state: &str) -> DiskAnswer {
-    let state = if disk.state == FAILED { "error, so its data is lost: `disco volume restore` puts a copy on a new disk" } else { state };
+    let state = if disk.state == FAILED { "error, so its data is lost: `disco volume restore` puts a backup on a new disk" } else { state };
     DiskAnswer::Waits(format!("EC2 reports {} as {state}", disk.id))
 }

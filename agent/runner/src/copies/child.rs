@@ -90,7 +90,7 @@ fn carry_out(
     }
     files.lock = Some(lock);
     let (path, hidden) = &match (&order.fill_from, of_node) {
-        (Some(_), Some(_)) => return Err("a copy never replaces a folder of the node: restore it with `--as NAME`".into()),
+        (Some(_), Some(_)) => return Err("a backup never replaces a bind mount: restore it with `--as NAME`".into()),
         (Some(snapshot), None) => return fill(order, snapshot, path, files, &secret),
         (None, Some(folder)) => folder.enter()?,
         (None, None) => (loop_volume::enter(path, None)?, Vec::new()),
@@ -133,7 +133,7 @@ fn carry_out(
     let share = order.share.map(|(first, count)| CheckSample { first, count, written: std::mem::take(&mut files.written) });
     files.begin(CopyStage::Checking);
     let read = disco_copies::read_back(files, &secret, order.is_to_prove.then_some(&*copied.snapshot), share.as_ref());
-    read.map_err(|error| format!("the copy cannot be read back: {}", files.failed(&error)))?;
+    read.map_err(|error| format!("the backup cannot be read back: {}", files.failed(&error)))?;
     let paused_ms = copied.paused.as_millis() as u64;
     let since = paused_at.unwrap_or_default().as_millis() as u64;
     Ok(CopyOutcome::Copied(CopyRecord {
@@ -154,7 +154,7 @@ fn carry_out(
 /// Checks the volume's size if the repository has no snapshot yet. Fails if the volume needs more than half of the keeper's free space.
 /// Also fails if this is the first copy of a large volume and the user has not requested it.
 fn check_size(order: &ChildOrder, path: &Path, files: &mut RemoteRepository) -> Result<(), RunnerError> {
-    let unreached = || cannot("reach the copies");
+    let unreached = || cannot("reach the backups");
     if !files.list("snapshots").map_err(unreached())?.is_empty() {
         return Ok(());
     }
@@ -170,10 +170,10 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut RemoteRepository) -> 
 fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Option<(String, bool)> {
     let [has, free] = [data.bytes, room].map(disco_model::base::units::size);
     if data.bytes > room / 2 {
-        return Some((format!("it has {has}, more than half of the {free} that the other node has for copies (`disco node df`)"), true));
+        return Some((format!("it has {has}, more than half of the {free} that the other node has for backups (`disco node df`)"), true));
     }
     let waits = is_first && (data.bytes > COPY_UNASKED_BYTES_MAX || data.is_partial);
-    waits.then(|| (format!("its first copy transfers {has} or more: `disco volume backup {name}` begins it"), false))
+    waits.then(|| (format!("its first backup transfers {has} or more: `disco volume backup {name}` begins it"), false))
 }
 
 /// Pauses the services of the volume, or lets them continue.
@@ -188,7 +188,7 @@ fn ask_runner(runner: &mut UnixStream, on: bool, pause_ms: u64) -> io::Result<()
         (YES, _) => Ok(()),
         (_, true) => Err(io::Error::other("the services of the volume cannot be paused")),
         (_, false) => {
-            Err(io::Error::other("the services of the volume resumed before their data was copied: set `backup.pause` to a longer time"))
+            Err(io::Error::other("the services of the volume resumed before their data was backed up: set `backup.pause` to a longer time"))
         }
     }
 }

@@ -93,14 +93,14 @@ impl RemoteRepository {
                 Err(io::Error::new(if is_missing { ErrorKind::NotFound } else { ErrorKind::Other }, why))
             }
             Some(part) => Ok(Some(part)),
-            None => Err(io::Error::new(ErrorKind::UnexpectedEof, "the connection to the node with the copies has ended")),
+            None => Err(io::Error::new(ErrorKind::UnexpectedEof, "the connection to the node with the backups has ended")),
         }
     }
 }
 
 /// Limits the size of an answer, so that the other node cannot exhaust the memory of this process, which runs as root.
 fn check_length(length: u64, max: u64) -> io::Result<()> {
-    if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the copies sent too much data")) } else { Ok(()) }
+    if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the backups sent too much data")) } else { Ok(()) }
 }
 
 impl RepositoryStorage for RemoteRepository {

@@ -44,7 +44,7 @@ pub(super) fn fill(
     let path = &loop_volume::enter(path, None)?;
     let work = Work { folder: beside(path, "new"), size, lost: lost.as_deref(), is_move: order.is_move };
     match (path.exists(), order.is_standby) {
-        (true, true) => return Err("the standby has become a volume, which no copy may change".into()),
+        (true, true) => return Err("the standby has become a volume, which no backup may change".into()),
         // The leader repeats its order if it did not get the answer.
         (true, false) => {}
         (false, is_standby) => {
@@ -156,7 +156,7 @@ fn salvaged(lost: &Path) -> io::Result<CopyOutcome> {
     }
     let count = lines.try_fold(names.len(), |count, line| line.map(|_| count + 1))?;
     let more = if count > names.len() { ", …" } else { "" };
-    let why = format!("{count} of the copy's files or folders cannot be read: {}{more}", names.join(", "));
+    let why = format!("{count} of the backup's files or folders cannot be read: {}{more}", names.join(", "));
     Ok(CopyOutcome::Damaged { why, is_filled: true })
 }
 
@@ -165,7 +165,7 @@ fn whole_id(files: &mut RemoteRepository, beginning: &str) -> Result<String, Run
     if beginning == LATEST || is_name(&format!("snapshots/{beginning}")) {
         return Ok(beginning.to_owned());
     }
-    let names = files.list("snapshots").map_err(cannot("reach the copies"))?;
+    let names = files.list("snapshots").map_err(cannot("reach the backups"))?;
     let id = names.iter().filter_map(|(name, _)| name.strip_prefix("snapshots/")).find(|id| id.starts_with(beginning));
     files.is_damaged |= id.is_none();
     id.map(str::to_owned).ok_or_else(|| format!("the repository has no snapshot {beginning}").into())

@@ -23,7 +23,7 @@ impl NodeFolder {
         let real = env::set_current_dir(&self.path).and_then(|()| env::current_dir());
         let real = real.map_err(cannot(format!("open the folder {shown} on its node")))?;
         if let Some(own) = self.own.iter().find(|own| real.starts_with(own)) {
-            return Err(format!("{shown} is in {}, which holds the keys of this node: no copy can get it", own.display()).into());
+            return Err(format!("{shown} is in {}, which holds the keys of this node: no backup can get it", own.display()).into());
         }
         let hidden = self.own.iter().filter_map(|own| own.strip_prefix(&real).ok());
         Ok((".".into(), hidden.map(|below| format!("/{}", below.display())).collect()))

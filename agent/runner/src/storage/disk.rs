@@ -130,7 +130,7 @@ fn prepare(device: &Path, may_format: bool) -> io::Result<()> {
         return file_system::check(&file, "-p");
     }
     if !may_format {
-        return Err(io::Error::other("its file system is gone, and it is not formatted again: `disco volume restore` restores a copy"));
+        return Err(io::Error::other("its file system is gone, and it is not formatted again: `disco volume restore` restores a backup"));
     }
     // A new encrypted disk returns random bytes, not zeros. So a disk counts as blank if blkid(8) recognizes nothing (exit code 2).
     if tool::code(tool::command(&format!("blkid -p {INPUT}")), &file, 2)? != 2 {

@@ -26,7 +26,7 @@ pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<
     let restore = restore_command(&name, LATEST);
     helpers::unblock(move || match fs::symlink_metadata(&path) {
         Ok(about) if had_much.is_some_and(|had_much| had_much || is_untouched(&about)) && is_empty(&name, &path) => Err(format!(
-            "volume {name} is empty, but its copy has data: put the files back, or run {restore} or \
+            "volume {name} is empty, but its backup has data: put the files back, or run {restore} or \
              `disco volume backup {name} --accept` (start empty)"
         )
         .into()),

@@ -35,5 +35,5 @@ pub(super) fn try_format(blank: &File, bytes: u64, flags: &str, mount: impl FnOn
     // By default the journal grows with the size, up to 2 GiB, and mkfs writes all of it while tasks wait.
     let command = tool::command(&format!("mkfs.xfs -q -K -m reflink=1 -l size=64m {flags} {INPUT}"));
     let made = tool::run(command, blank, 0).and_then(|()| mount());
-    made.inspect_err(|error| log::info!("using ext4 instead of XFS, so copies will pause services for longer: {error}")).is_ok()
+    made.inspect_err(|error| log::info!("using ext4 instead of XFS, so backups will pause services for longer: {error}")).is_ok()
 }

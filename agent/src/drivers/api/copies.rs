@@ -68,7 +68,7 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) -> smol::Task<()> {
     let work = async move {
         let late = async {
             async_io::Timer::after(Duration::from_millis(COPY_MS_MAX)).await;
-            Err(refuse("unavailable", "the copy has taken too long"))
+            Err(refuse("unavailable", "the backup has taken too long"))
         };
         let outcome = connect(&api, &order).or(late).await.unwrap_or_else(|status| CopyOutcome::Failed(status.message().to_owned()));
         api.replica.report(Input::VolumeCopied { repository: order.repository, volume: order.volume, step: order.step, outcome });
@@ -110,7 +110,7 @@ pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Statu
     let answer = api.replica.ask(Principal::Admin, Request::CopiesSecret(repository)).await;
     let Answer::CopiesSecret(secret) = answer else { return Err(into_status(answer)) };
     let secret = secret.and_then(|secret| secret.as_bytes().try_into().ok());
-    let secret = secret.ok_or_else(|| refuse("not_found", format!("there are no copies with the number {repository}")))?;
+    let secret = secret.ok_or_else(|| refuse("not_found", format!("there are no backups with the number {repository}")))?;
     Ok(disco_copies::RepositorySecret(secret).password())
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn delete_from_bucket(api: &Arc<Api>, number: u64, access: BucketAcce
         static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
         let Some(_turn) = TURN.try_lock() else { return api.replica.report(Input::VolumeDeleted { number, ok: false }) };
         let done = helpers::unblock(move || BucketFiles::new(&access, spool)?.delete_all()).await;
-        let ok = done.inspect_err(|error| log::warn!("cannot delete old copies of a volume: {error}")).is_ok();
+        let ok = done.inspect_err(|error| log::warn!("cannot delete old backups of a volume: {error}")).is_ok();
         api.replica.report(Input::VolumeDeleted { number, ok });
     };
     spawner.0.spawn(work).detach();
@@ -188,7 +188,7 @@ pub(super) fn talk_to_child(api: &Api, child: VolumeConnection, pieces: RequestS
                 _ => Some((Ok(output(piece)), Some(child))),
             },
             Ok(None) => None,
-            Err(error) => Some((Err(refuse("unavailable", format!("the copying process has failed: {error}"))), None)),
+            Err(error) => Some((Err(refuse("unavailable", format!("the backup process has failed: {error}"))), None)),
         }
     }))
 }
@@ -204,7 +204,7 @@ pub(super) struct CopyEndpoint {
 
 impl CopyEndpoint {
     async fn open(api: &Arc<Api>, (node, address): &(NodeId, String), ask: v1::VolumeAsk) -> Result<CopyEndpoint, Status> {
-        let what = if ask.work == COPY { "the node of the volume" } else { "the node that keeps the copies" };
+        let what = if ask.work == COPY { "the node of the volume" } else { "the node that keeps the backups" };
         let (input, pieces) = async_channel::bounded(AHEAD);
         let outputs = if *node == api.node {
             here(api, ask, pieces).await?

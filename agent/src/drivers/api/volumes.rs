@@ -112,7 +112,7 @@ pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String
         let ask = v1::VolumeAsk { name: name.unwrap_or_default(), number, work: DELETE.into(), ..Default::default() };
         let done = on_node(api.clone(), (node, address), ask, nothing()).await;
         if let Err(why) = &done {
-            log::warn!("cannot delete the data or the copies of a volume that was given up: {}", why.message());
+            log::warn!("cannot delete the data or the backups of a volume in the trash: {}", why.message());
         }
         api.replica.report(Input::VolumeDeleted { number, ok: done.is_ok() });
     };

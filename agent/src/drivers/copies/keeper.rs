@@ -184,7 +184,7 @@ fn send(answers: &Sender<Vec<u8>>, answer: &FileAnswer) -> io::Result<()> {
 fn has_room(files: &dyn RepositoryStore, prunes: bool, length: u64) -> io::Result<()> {
     if files.room(prunes)? < length {
         files.lacks_room(length);
-        return Err(io::Error::new(ErrorKind::StorageFull, "the disk of the node that keeps the copies is full"));
+        return Err(io::Error::new(ErrorKind::StorageFull, "the disk of the node that keeps the backups is full"));
     }
     Ok(())
 }

@@ -333,7 +333,7 @@ fn mistakes_after_configure_are_named_too() {
         ("await cluster.ssh_install();", "Error: cluster.ssh_install() works only in client.js"),
         (
             "await cluster.service('web').scale('many');",
-            "TypeError: scale()'s number of copies must be a whole number from 0 to 4096, not \"many\"",
+            "TypeError: scale()'s number of replicas must be a whole number from 0 to 4096, not \"many\"",
         ),
     ];
     for (statements, expected) in table {

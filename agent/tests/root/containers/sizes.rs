@@ -168,7 +168,7 @@ fn a_copy_of_a_large_volume_clones_what_has_changed() {
     assert!(copied.is_cloned && copied.files == 3, "{copied:?}");
     let into = ground.path().join("restored");
     disco_copies::restore(&mut place, &secret, &copied.snapshot, "data", &into).expect("a restored folder");
-    assert!(names.map(|name| fs::read(into.join(name)).expect("a file")) == expected[..3], "the copy has what was there in the pause");
+    assert!(names.map(|name| fs::read(into.join(name)).expect("a file")) == expected[..3], "the backup has what was there in the pause");
 }
 
 #[test]

@@ -121,7 +121,7 @@ Without a terminal, --yes is not enough for this: add --take-over with the clust
         words: &["status"],
         operands: &[],
         flags: &[switch("watch", "update the display at every change"), STALE],
-        summary: "show the leader, nodes, services, problems and last events",
+        summary: "show problems, public addresses, nodes, services and last events",
         about: "The exit status is 1 if the cluster cannot be reached, has a problem, or is still starting or ending a machine.",
         parse: |w| Ok(Command::Status { watch: w.switch("watch"), stale: w.switch("stale") }),
     },
@@ -192,7 +192,7 @@ service has failed or the script fails; a failed script changes nothing. If you 
         operands: &[needs("FILE")],
         flags: &[],
         summary: "write the cluster's services, keys and secrets into an encrypted file",
-        about: "Asks for a passphrase, or reads it from standard input. The file also says where the copies of the volumes are.
+        about: "Asks for a passphrase, or reads it from standard input. The file also says where the backups of the volumes are.
 If cluster.js names a bucket, the cluster will also store such a file there every night, with this passphrase (docs/backups.md).",
         parse: |w| Ok(Command::Backup(w.required(0))),
     },
@@ -203,7 +203,7 @@ If cluster.js names a bucket, the cluster will also store such a file there ever
         summary: "create a new cluster from a backup",
         about:
             "Checks the whole file, creates the cluster that client.js describes, gives it the backup, fills the volumes from their newest
-copies in the bucket, and waits until the services run. Asks for the passphrase, or reads it from standard input. Use a folder that
+backups in the bucket, and waits until the services run. Asks for the passphrase, or reads it from standard input. Use a folder that
 has no cluster. Run it again to continue after an interruption. The exit status is 1 if a volume or an image is missing.",
         parse: |w| Ok(Command::Restore { file: w.required(0), yes: w.switch("yes") }),
     },

@@ -40,7 +40,7 @@ Exits with 1 if such a node or its Docker does not answer.",
         operands: &[],
         flags: &[],
         summary: "list the links between services",
-        about: "For each node and link, shows the connection count of the node's tasks. `public` stands for the visitors of a public port.",
+        about: "For each node and link, shows the connection count of the node's tasks. `public` stands for the clients of a public port.",
         parse: |_| Ok(Command::Link(LinkCommand::Ls)),
     },
     Spec {

@@ -172,7 +172,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[may_have("NODE")],
         flags: &[],
         summary: "show what takes the disks of nodes",
-        about: "It counts volumes, the containers' own files, images, copies of volumes and logs, which can take a while.",
+        about: "It counts volumes, the containers' own files, images, backups of volumes and logs, which can take a while.",
         parse: |w| Ok(Command::Node(NodeCommand::Df { node: w.operand(0).map(str::to_owned) })),
     },
     Spec {

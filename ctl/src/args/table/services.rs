@@ -223,7 +223,7 @@ On that side, files are read and written as the task's user. Both machines need 
             Flag { short: Some('u'), ..valued("user", "USER[:GROUP]", "run it as this user, by name or number") },
             Flag { short: Some('v'), ..valued("volume", "SOURCE:PATH...", "one more mount, for a service of a Compose file") },
             valued("entrypoint", "PROGRAM", "instead of the service's entrypoint and command"),
-            switch("privileged", "with all rights on the node"),
+            switch("privileged", "with all privileges on the node"),
             Flag { short: Some('P'), ..switch("service-ports", "open the public ports of the service") },
             NO_DEPS,
             YES,

@@ -104,10 +104,10 @@ Owners (as numbers), modes, links and extended attributes stay the same. To read
         words: &["volume", "rm"],
         operands: &[needs("NAME")],
         flags: &[YES],
-        summary: "give up a volume; its data is deleted after 7 days",
+        summary: "put a volume into the trash; its data is deleted after 7 days",
         about: "A service that uses the volume restarts with an empty one. The cluster never removes a node with volumes, and never ends
-its machine, until you give up these volumes. `disco volume restore` brings a volume back as long as its data or copies exist.
-To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `disco volume ls` shows it.
+its machine, until you remove these volumes. `disco volume restore` brings a volume back as long as its data or backups exist.
+To delete the data of a volume in the trash at once, name it as NAME.NUMBER, as `disco volume ls` shows it.
 A volume with `disk` does not keep its machine from ending. AWS charges for the disk until its data is deleted.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") })),
     },
@@ -115,26 +115,30 @@ A volume with `disk` does not keep its machine from ending. AWS charges for the 
         words: &["volume", "restore"],
         operands: &[needs("NAME")],
         flags: &[
-            valued("to", "NODE", "the node that gets the copy (default: the volume's node; if that node is lost, the one with the copy)"),
-            valued("as", "NEW", "restore the copy as a separate volume with this name"),
-            valued("at", "TIME", "use the last copy made at or before TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
-            valued("snapshot", "ID", "use the copy with this id, as `disco volume copies` shows it, or `latest`"),
-            valued("from", "FOLDER", "use the files in a local folder instead of a copy"),
+            valued(
+                "to",
+                "NODE",
+                "the node that gets the backup (default: the volume's node; if that node is lost, the one with the backup)",
+            ),
+            valued("as", "NEW", "restore the backup as a separate volume with this name"),
+            valued("at", "TIME", "use the last backup made at or before TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
+            valued("snapshot", "ID", "use the backup with this id, as `disco volume copies` shows it, or `latest`"),
+            valued("from", "FOLDER", "use the files in a local folder instead of a backup"),
             YES,
         ],
-        summary: "bring back a volume that was given up, or restore it from a copy",
-        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as, --at or --snapshot, it is restored from a copy\n(the newest sound one, unless you choose one). The replaced data stays on its node; with --from, it stays for 7 days.",
+        summary: "bring back a volume from the trash, or restore it from a backup",
+        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the backup with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name is in the trash, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as, --at or --snapshot, it is restored from a backup\n(the newest sound one, unless you choose one). The replaced data stays on its node; with --from, it stays for 7 days.",
         parse: |w| {
             let [to, new_name, snapshot] = ["to", "as", "snapshot"].map(|flag| w.value(flag).map(str::to_owned));
             let at = w.value("at").map(units::since).transpose()?;
             if snapshot.is_some() && (at.is_some() || w.value("from").is_some()) {
                 return Err(
-                    Failure::error("--snapshot chooses a copy, so it goes with neither --at nor --from").hint("leave out one of them")
+                    Failure::error("--snapshot chooses a backup, so it goes with neither --at nor --from").hint("leave out one of them")
                 );
             }
             if let Some(from) = w.value("from").map(str::to_owned) {
                 if at.is_some() {
-                    return Err(Failure::error("--at chooses a copy, but --from takes a folder").hint("leave out one of them"));
+                    return Err(Failure::error("--at chooses a backup, but --from takes a folder").hint("leave out one of them"));
                 }
                 let name = new_name.unwrap_or_else(|| w.required(0));
                 return Ok(Command::Volume(VolumeCommand::Refill { name, from, to, yes: w.switch("yes") }));
@@ -150,31 +154,31 @@ A volume with `disk` does not keep its machine from ending. AWS charges for the 
         about: "The services stop until the new node has all data, so no write is lost. Their other volumes move too.
 The cluster completes the move even if you interrupt this command. To cancel the move, give the volume's current node as NODE.
 If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.
-A volume with `disk` is not copied: its disk is attached to the new node, which must be in the same zone.",
+A volume with `disk` is not transferred: its disk is attached to the new node, which must be in the same zone.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Move { name: w.required(0), node: w.required(1), yes: w.switch("yes") })),
     },
     Spec {
         words: &["volume", "rename"],
         operands: &[needs("NAME"), needs("NEW")],
         flags: &[YES],
-        summary: "give a volume and its copies another name",
+        summary: "give a volume and its backups another name",
         about: "Services that use the old name stop, and wait until you have applied the new one. No data is transferred.
-A volume that has the new name already is given up, as by `disco volume rm`.",
+A volume that has the new name already goes into the trash, as by `disco volume rm`.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Rename { name: w.required(0), to: w.required(1), yes: w.switch("yes") })),
     },
     Spec {
         words: &["volume", "forget"],
         operands: &[needs("NAME")],
         flags: &[YES],
-        summary: "delete old copies of a volume before their time",
-        about: "Of a removed volume, all copies are deleted. Any other is copied first, and keeps the repository with that copy.",
+        summary: "delete old backups of a volume before their time",
+        about: "Of a removed volume, all backups are deleted. Any other is backed up first, and keeps the repository with that backup.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Forget { name: w.required(0), yes: w.switch("yes") })),
     },
     Spec {
         words: &["volume", "copies"],
         operands: &[needs("NAME")],
         flags: &[],
-        summary: "list the copies of a volume, the oldest first",
+        summary: "list the backups of a volume, the oldest first",
         about: "`disco volume restore NAME --at TIME` takes one of them. Times are in this machine's time zone.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Copies { name: w.required(0) })),
     },
@@ -182,8 +186,8 @@ A volume that has the new name already is given up, as by `disco volume rm`.",
         words: &["volume", "password"],
         operands: &[needs("NAME")],
         flags: &[],
-        summary: "show the password of a volume's copies, for the program `restic`",
-        about: "The copies are in the folder copies/NUMBER in the data dir of the node that keeps them, or in a bucket.\nThe password stays the same for all later copies of the volume. See docs/backups.md.",
+        summary: "show the password of a volume's backups, for the program `restic`",
+        about: "The backups are in the folder copies/NUMBER in the data dir of the node that keeps them, or in a bucket.\nThe password stays the same for all later backups of the volume. See docs/backups.md.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Password { name: w.required(0) })),
     },
     Spec {
@@ -191,18 +195,18 @@ A volume that has the new name already is given up, as by `disco volume rm`.",
         operands: &[needs("NAME")],
         flags: &[],
         summary: "say that you have seen that a volume has lost data",
-        about: "This ends the problem in `disco status`. Data that `on_loss` has set aside stays, and held copies expire as usual.",
+        about: "This ends the problem in `disco status`. Data that `on_loss` has set aside stays, and held backups expire as usual.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Accept { name: w.required(0) })),
     },
     Spec {
         words: &["volume", "backup"],
         operands: &[needs("NAME")],
         flags: &[
-            valued("to", "NODE", "the node that gets the copy (default: the cluster chooses)"),
-            switch("accept", "the volume has lost its data on purpose: let the older copies expire"),
+            valued("to", "NODE", "the node that gets the backup (default: the cluster chooses)"),
+            switch("accept", "the volume has lost its data on purpose: let the older backups expire"),
         ],
-        summary: "copy a volume now, to another node or to the bucket in cluster.js",
-        about: "The services that use the volume are paused for a moment, so that the copied files are consistent.\nLater copies only transfer what has changed. The volumes of linked services are copied too.\nWithout this command, each volume is copied every night. NAME may be a folder of a node, like /mnt/photos.",
+        summary: "back up a volume now, to another node or to the bucket in cluster.js",
+        about: "The services that use the volume are paused for a moment, so that the saved files are consistent.\nLater backups only transfer what has changed. The volumes of linked services are backed up too.\nWithout this command, each volume is backed up every night. NAME may be a bind mount, like /mnt/photos.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Backup {
                 name: w.required(0),

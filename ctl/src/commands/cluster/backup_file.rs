@@ -142,12 +142,12 @@ pub(in crate::commands) fn warn(out: Out, backup: &ClusterBackup) {
     let images = images_without_copy(backup).join(", ");
     if !images.is_empty() {
         out.say(format!(
-            "warning: without a bucket, these pushed images and files are not copied, so a restore needs their sources: {}",
+            "warning: without a bucket, these pushed images and files are not saved, so a restore needs their sources: {}",
             plain(&images)
         ));
     }
     let names = backup.volumes_without_copy().collect::<Vec<_>>().join(", ");
     if !names.is_empty() {
-        out.say(format!("warning: these volumes have no copy in a bucket, so their data cannot be restored: {}", plain(&names)));
+        out.say(format!("warning: these volumes have no backup in a bucket, so their data cannot be restored: {}", plain(&names)));
     }
 }

@@ -49,7 +49,7 @@ pub(in crate::commands) async fn show(mut project: Project) -> Result<Exit, Fail
     if out.json {
         out.document(&json::status(&status))?;
     } else {
-        project.progress.line(screen::screen(&status, now_ms(), Paint::off()).lines().next().unwrap_or_default());
+        project.progress.line(screen::headline(&status, Paint::off()).trim_end());
     }
     Ok(Exit::Done)
 }

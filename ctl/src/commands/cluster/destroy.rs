@@ -89,7 +89,7 @@ fn all_data(status: &v1::Status) -> String {
     // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). `disco destroy` does not delete such folders.
     let volumes = status.volumes.iter().filter(|volume| !volume.name.starts_with('/'));
     let disks = status.given_up_volumes.iter().filter(|old| old.disk.is_some());
-    let disks = disks.map(|old| format!("{} on {} (given up)", volumes::numbered(old), volumes::place_of(old, status)));
+    let disks = disks.map(|old| format!("{} on {} (in the trash)", volumes::numbered(old), volumes::place_of(old, status)));
     let named: Vec<String> = volumes.map(|volume| volumes::sentence(volume, status)).chain(disks).collect();
     if named.is_empty() { "all data".into() } else { format!("all data: {}", named.join(", ")) }
 }

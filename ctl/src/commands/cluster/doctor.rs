@@ -225,7 +225,7 @@ fn machines(status: &v1::Status, usage: &v1::UsageReply, asked_ms: &RangeInclusi
         };
         found.extend(facts.findings(&name));
         if let Some(public) = used.public.as_ref().filter(|public| !public.problem.is_empty()) {
-            let failure = Failure::negative(format!("{name} does not take all visitors of public services")).because(&public.problem);
+            let failure = Failure::negative(format!("{name} does not take all clients of public services")).because(&public.problem);
             found.push(Finding::warning("public_ports", failure.hint("`ss -ltnp` there shows which program has the port")));
         }
     }

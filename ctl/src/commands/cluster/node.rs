@@ -135,8 +135,8 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let is_there = crate::commands::volumes::backup::is_alive;
     let is_away = !is_there(node);
     if let Some((volume, copies)) = volumes::on(&status, &node.id).filter(|_| is_away).find_map(|v| Some((v, volumes::newest(v)?))) {
-        let because = format!("volume {} can be restored from its copy on {}", volume.name, volumes::keeper_of(copies, &status));
-        let hint = format!("`disco volume restore {0}` does this, and `disco volume rm {0}` gives up the volume", volume.name);
+        let because = format!("volume {} can be restored from its backup on {}", volume.name, volumes::keeper_of(copies, &status));
+        let hint = format!("`disco volume restore {0}` does this, and `disco volume rm {0}` puts the volume into the trash", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }
     // Refuse the removal if this node holds the newest copy of a volume whose own node is lost. The cluster makes the same check, but too
@@ -145,26 +145,29 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         |id: &str| id != node.id && !status.nodes.iter().any(|other| other.id == id && (is_there(other) || other.cannot_be_called));
     let needs_node = |volume: &&v1::Volume| is_lost(&volume.node) && volumes::newest(volume).is_some_and(|copies| copies.node == node.id);
     if let Some(volume) = status.volumes.iter().find(needs_node) {
-        let because = format!("it has the newest copy of volume {}, whose node is lost", volume.name);
+        let because = format!("it has the newest backup of volume {}, whose node is lost", volume.name);
         let hint = match (&volume.disk, status.nodes.iter().find(|lost| lost.id == volume.node)) {
             (Some(_), Some(lost)) => {
                 format!("the volume's disk is intact: `disco node rm {}` or `disco scale` lets it move; then try again", lost.name)
             }
             (Some(_), None) => "the volume's disk is intact: `disco scale` lets it move to a new machine; then try again".to_owned(),
             (None, _) => {
-                format!("`disco volume restore {0}` restores that copy, and `disco volume rm {0}` gives up the volume", volume.name)
+                format!(
+                    "`disco volume restore {0}` restores that backup, and `disco volume rm {0}` puts the volume into the trash",
+                    volume.name
+                )
             }
         };
         return Err(Failure::negative(what).because(because).hint(hint));
     }
     if let Some(volume) = status.volumes.iter().find(|volume| volumes::held(volume).is_some_and(|held| held.place.node == node.id)) {
-        let because = format!("it has the last copy of the data that volume {} has lost", volume.name);
+        let because = format!("it has the last backup of the data that volume {} has lost", volume.name);
         let hint =
             format!("restore that data if you need it, as `disco status` says; then run `disco volume backup {} --accept`", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }
     let instance = node.instance.as_ref().map(|id| format!(" and terminate instance {id}")).unwrap_or_default();
-    let aside = volumes::aside_on(&status, &node.id).map(|old| format!("{} (may be newer than its copy)", volumes::numbered(old)));
+    let aside = volumes::aside_on(&status, &node.id).map(|old| format!("{} (may be newer than its backup)", volumes::numbered(old)));
     let data: Vec<String> = volumes::on(&status, &node.id)
         .map(|volume| volumes::sentence(volume, &status))
         .chain(aside)

@@ -158,7 +158,7 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
             at_ms: None,
         };
         client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(CANNOT))?;
-        progress.line(format!("{} gets the newest copy of volume {}", node.name, volume.name));
+        progress.line(format!("{} gets the newest backup of volume {}", node.name, volume.name));
         doubt(volume).into_iter().for_each(|warning| progress.line(warning));
     }
     let mut watch = StatusWatch::default();
@@ -168,7 +168,7 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
         if arriving(status).next().is_none() {
             for volume in status.volumes.iter().filter(|volume| volume.copies.iter().any(|copies| copies.damaged)) {
                 if let Some(taken) = copies(volume).into_iter().find(|copy| copy.at_ms == volume.restored_ms) {
-                    progress.line(format!("volume {} has damaged copies: it got the newest sound one, {}", volume.name, taken.describe()));
+                    progress.line(format!("volume {} has damaged backups: it got the newest sound one, {}", volume.name, taken.describe()));
                 }
             }
             return Ok(status.clone());
@@ -222,13 +222,13 @@ fn lacks(old: &State, status: &v1::Status) -> Vec<MissingData> {
                 "{name} was a folder of an old node: fill it from `disco volume restore {name} --as NAME`, and run `disco volume rm {name}`"
             ),
             Some(copies) if copies.damaged => format!(
-                "volume {name} has only damaged copies: `disco volume restore {name} --as rest` saves what is readable, and \
+                "volume {name} has only damaged backups: `disco volume restore {name} --as rest` saves what is readable, and \
                  `disco volume rename rest {name}` goes on with that"
             ),
-            Some(copies) => format!("volume {name} was not filled from its copy: {}", copies.problem),
+            Some(copies) => format!("volume {name} was not filled from its backup: {}", copies.problem),
             None if name.starts_with('/') => format!("{name} was a folder of an old node: fill it, and run `disco volume rm {name}`"),
             None => format!(
-                "volume {name} has no copy: `disco volume restore {name} --from FOLDER`, or `disco volume rm {name}` to begin empty"
+                "volume {name} has no backup: `disco volume restore {name} --from FOLDER`, or `disco volume rm {name}` to begin empty"
             ),
         };
         MissingData { text, services: volume.used_by.clone() }

@@ -62,7 +62,7 @@ pub async fn public(session: &mut ClusterSession, status: &v1::Status) -> Public
 }
 
 fn to_text(status: &v1::Status, public: &PublicSection, paint: Paint) -> String {
-    screen::screen(status, now_ms(), paint) + &public.screen(None, paint)
+    screen::blocks(status, public.screen(None, paint), now_ms(), paint).concat()
 }
 
 fn to_json(status: &v1::Status, public: &PublicSection) -> Value {
@@ -176,8 +176,8 @@ impl StatusScreen<'_> {
         if self.out.json {
             return self.out.line(&to_json(status, &self.public));
         }
-        let mut blocks = screen::blocks(status, now_ms(), self.out.paint);
-        blocks.push(self.public.screen(self.visitors.traffic().as_ref(), self.out.paint));
+        let sites = self.public.screen(self.visitors.traffic().as_ref(), self.out.paint);
+        let blocks = screen::blocks(status, sites, now_ms(), self.out.paint);
         self.out.data(if self.terminal { frame(blocks, &screen::EXPENDABLE) } else { blocks.concat() + "\n" })
     }
 }

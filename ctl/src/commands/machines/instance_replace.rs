@@ -33,7 +33,7 @@ pub(in crate::commands) async fn run(mut session: ClusterSession, ids: Vec<Strin
     let mut question = format!("Replace {} one by one? Services with volumes stop while their data moves.", names.join(", "));
     let copies: Vec<String> = old.iter().flat_map(|(_, node)| copies_on(&status, &node.id)).collect();
     if !copies.is_empty() {
-        question += &format!(" This deletes {}; each volume gets a new copy on another node, if there is one.", copies.join(", "));
+        question += &format!(" This deletes {}; each volume gets a new backup on another node, if there is one.", copies.join(", "));
     }
     let given_up = status.given_up_volumes.iter().filter(|volume| old.iter().any(|(_, node)| node.id == volume.node));
     question.extend(given_up.map(|volume| format!(" This deletes the former data {}.", volumes::numbered(volume))));
@@ -86,13 +86,13 @@ fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(
     }
     let is_here = |volume: &&v1::Volume| volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0);
     if let Some(left) = status.left_copies.iter().find(is_here) {
-        return refuse(format!("{} has copies of the removed volume {}", old.name, left.name), "`disco volume forget` deletes them");
+        return refuse(format!("{} has backups of the removed volume {}", old.name, left.name), "`disco volume forget` deletes them");
     }
     if let Some(aside) = volumes::aside_on(status, &old.id).next() {
         return refuse(format!("{} keeps the data {} aside", old.name, volumes::numbered(aside)), "`disco volume rm` deletes it");
     }
     match status.volumes.iter().find(|volume| volumes::held(volume).is_some_and(|held| held.place.node == old.id)) {
-        Some(volume) => refuse(format!("{} has the last copy of what volume {} has lost", old.name, volume.name), "see `disco status`"),
+        Some(volume) => refuse(format!("{} has the last backup of what volume {} has lost", old.name, volume.name), "see `disco status`"),
         None => Ok(()),
     }
 }

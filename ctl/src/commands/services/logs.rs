@@ -128,7 +128,7 @@ fn is_known_task(status: &v1::Status, request: &v1::LogsRequest) -> Result<bool,
     let service = service::find(&status.services, &request.service)?;
     // A webhook is not among the public names.
     if request.requests && service.public.is_empty() && !service.name.starts_with(SERVICE_PREFIX) {
-        let failure = Failure::negative(format!("service `{}` has no visitors from outside", service.name));
+        let failure = Failure::negative(format!("service `{}` has no clients from outside", service.name));
         return Err(failure.hint("the option `public` in cluster.js opens a service to them"));
     }
     let wanted = &request.task;

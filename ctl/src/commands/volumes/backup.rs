@@ -26,7 +26,7 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>, acce
 
 /// Does the work of `run`, and returns what it prints.
 pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, accept: bool) -> Result<(v1::WriteReply, String), Failure> {
-    let what = format!("cannot copy volume `{name}`");
+    let what = format!("cannot back up volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let named = |full: &str| status.volumes.iter().find(|volume| volume.name.trim_end_matches('/') == full.trim_end_matches('/'));
     // `/data` also means the first project's volume `data`.
@@ -34,13 +34,13 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
     let exact = status.volumes.iter().find(|volume| volume.name == of_first).or(status.volumes.iter().find(|volume| volume.name == full));
     let full = exact.or(named(&full)).map_or(full, |volume| volume.name.clone());
     let before: Vec<&str> = named(&full).iter().flat_map(|volume| &volume.copies).map(|copies| copies.snapshot.as_str()).collect();
-    let pause = named(&full).and_then(volumes::pause).map(|pause| format!("; the last copy paused its services for {pause}"));
+    let pause = named(&full).and_then(volumes::pause).map(|pause| format!("; the last backup paused its services for {pause}"));
     let node = to.map(|to| node_named(&status, to)).transpose()?.map(|node| node.id.clone()).unwrap_or_default();
     // Before the copy, because it may fail, and after it, because it may be the first to notice the loss.
     let acceptance = || Op::VolumeAccept(v1::VolumeAccept { name: full.clone() });
     if accept && named(&full).and_then(volumes::held).is_some() {
         session.client.write(acceptance()).await.map_err(|e| e.failure(what.as_str()))?;
-        session.out.say(format!("the loss is accepted: the older copies of {full} expire as usual"));
+        session.out.say(format!("the loss is accepted: the older backups of {full} expire as usual"));
     }
     let op = Op::VolumeCopy(v1::VolumeCopy { name: full.clone(), node });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
@@ -57,14 +57,14 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
             if let Some(away) = status.nodes.iter().find(|node| node.id == due.node && !is_alive(node)) {
                 return Err(Failure::negative(what)
                     .because(format!("the target node {} is {}", away.name, away.state))
-                    .hint("try again: the cluster then sends the copy to another node"));
+                    .hint("try again: the cluster then sends the backup to another node"));
             }
             if let Some(away) = status.nodes.iter().find(|node| volume.is_some_and(|volume| volume.node == node.id) && !is_alive(node)) {
                 let why = format!("{}, which has the volume, is {}", away.name, away.state);
-                return Err(Failure::negative(what).because(why).hint("the cluster makes the copy when the node is back"));
+                return Err(Failure::negative(what).because(why).hint("the cluster makes the backup when the node is back"));
             }
             if !std::mem::replace(&mut told, true) {
-                progress.line(format!("{full} is being copied to {}{}", keeper_of(due, status), pause.as_deref().unwrap_or_default()));
+                progress.line(format!("{full} is being backed up to {}{}", keeper_of(due, status), pause.as_deref().unwrap_or_default()));
             }
             volumes::show_progress(&meter, status, "copying", &[&full]);
             continue;
@@ -77,7 +77,7 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
             return Err(Failure::negative(what).because(done.problem.as_str()));
         }
         if done.damaged || done.snapshot.is_empty() || before.contains(&done.snapshot.as_str()) {
-            return Err(Failure::negative(what).because("the volume or its copies have changed meanwhile").hint("try again"));
+            return Err(Failure::negative(what).because("the volume or its backups have changed meanwhile").hint("try again"));
         }
         match volume.and_then(volumes::shrunk) {
             _ if accept => {
@@ -86,7 +86,7 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
             Some(shrunk) => session.out.say(format!("warning: {full} {shrunk}, and --accept says that it is meant")),
             None => {}
         }
-        let words = format!("volume {full} is copied to {} ({})", keeper_of(done, status), size(done.bytes));
+        let words = format!("volume {full} is backed up to {} ({})", keeper_of(done, status), size(done.bytes));
         return Ok((reply, words));
     }
 }
@@ -112,19 +112,19 @@ impl RestoreTarget<'_> {
 fn choose<'a>(volume: &'a v1::Volume, status: &v1::Status, target: &RestoreTarget, what: &str) -> Result<(ListedCopy<'a>, bool), Failure> {
     let all = volumes::copies(volume);
     let oldest_ms = all.first().map(|oldest| oldest.at_ms).ok_or_else(|| {
-        Failure::negative(what).because("it has no copies").hint(format!("`disco volume backup {}` makes one", volume.name))
+        Failure::negative(what).because("it has no backups").hint(format!("`disco volume backup {}` makes one", volume.name))
     })?;
     let lacks = |why: String| Failure::negative(what).because(why).hint(format!("`disco volume copies {}` lists them", volume.name));
     if let Some(id) = target.snapshot.filter(|id| *id != LATEST) {
         let mut fitting = all.into_iter().filter(|copy| copy.snapshot.starts_with(id) || id.starts_with(copy.snapshot));
         return match (fitting.next(), fitting.next()) {
             (Some(copy), None) if !id.is_empty() => Ok((copy, true)),
-            _ => Err(lacks(format!("`{id}` is not the id of exactly one of its copies"))),
+            _ => Err(lacks(format!("`{id}` is not the id of exactly one of its backups"))),
         };
     }
     // Take the last copy up to a time even if it is unreachable, because the user would not expect a much older copy from another node.
     if let Some(at_ms) = target.at_ms {
-        let why = format!("it has no copy from that time or before: the oldest one is {} old", age(now_ms(), oldest_ms));
+        let why = format!("it has no backup from that time or before: the oldest one is {} old", age(now_ms(), oldest_ms));
         return all.into_iter().rfind(|copy| copy.at_ms <= at_ms).map(|copy| (copy, true)).ok_or_else(|| lacks(why));
     }
     let is_reachable = |id: &str| id.is_empty() || status.nodes.iter().any(|node| node.id == id && is_alive(node));
@@ -148,7 +148,7 @@ pub async fn restore(
     status: &v1::Status,
     target: RestoreTarget<'_>,
 ) -> Result<Exit, Failure> {
-    let what = format!("cannot restore volume `{}` from a copy", volume.name);
+    let what = format!("cannot restore volume `{}` from a backup", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
     let (copy, is_chosen) = choose(volume, status, &target, &what)?;
     let copies = copy.place;
@@ -156,7 +156,7 @@ pub async fn restore(
         Some(name) => session.project()?.full_name(name),
         None if volume.name.starts_with('/') => {
             let hint = "`--as NAME` restores it into a volume, and `disco volume inspect NAME` shows where its files are";
-            return Err(Failure::negative(what).because("the cluster never writes into a folder of a node").hint(hint));
+            return Err(Failure::negative(what).because("the cluster never writes into a bind mount").hint(hint));
         }
         None => volume.name.clone(),
     };
@@ -176,9 +176,9 @@ pub async fn restore(
         session.out.say(warning);
     }
     if name == volume.name && !volume.node.is_empty() {
-        let lost = format!("Later writes to {name} are not in the copy; they stay on {}", volumes::place_of(volume, status));
+        let lost = format!("Later writes to {name} are not in the backup; they stay on {}", volumes::place_of(volume, status));
         let older = if is_chosen { "" } else { " (if it is damaged, an older one is taken)" };
-        let question = format!("The copy is {old} old{older}. {lost}. Continue with the copy on {}?", node.name);
+        let question = format!("The backup is {old} old{older}. {lost}. Continue with the backup on {}?", node.name);
         if !ask(session.out, target.yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
@@ -188,7 +188,7 @@ pub async fn restore(
     let request = v1::VolumeFromCopy { name: name.clone(), node: node.id.clone(), repository: copies.repository, import, at_ms };
     let reply = session.client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(what.as_str()))?;
     let progress = Progress::new(session.out);
-    progress.line(format!("{} gets the copy of {} from {}", node.name, volume.name, keeper_of(copies, status)));
+    progress.line(format!("{} gets the backup of {} from {}", node.name, volume.name, keeper_of(copies, status)));
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     let (repository, newest_number) = (copies.repository, copies.repository.max(volume.number));
@@ -210,12 +210,12 @@ pub async fn restore(
             let taken = volumes::copies(now).into_iter().find(|taken| taken.at_ms == new.restored_ms);
             let taken = taken.as_ref().unwrap_or(&copy);
             if taken.at_ms < copy.at_ms {
-                session.out.say(format!("warning: the newest copy ({old} old) is damaged, so this is the newest sound one"));
+                session.out.say(format!("warning: the newest backup ({old} old) is damaged, so this is the newest sound one"));
             } else if let Some(why) = why.filter(|_| is_damaged && name != volume.name) {
                 let list = format!(".{}.lost", volumes::numbered(new).rsplit('/').next().unwrap_or_default());
                 let hint =
                     format!("the file {list} on {} lists them, beside the folder that `disco volume inspect {name}` shows", node.name);
-                return Err(Failure::negative(format!("volume {name} has only a part of the copy")).because(why).hint(hint));
+                return Err(Failure::negative(format!("volume {name} has only a part of the backup")).because(why).hint(hint));
             }
             let (old, which) = (age(now_ms(), taken.at_ms), taken.describe());
             drop(meter);
@@ -226,7 +226,7 @@ pub async fn restore(
         let why = why.or(failed.map(|copies| copies.problem.as_str()));
         let failure = Failure::negative(what).because(why.unwrap_or("the new volume was removed meanwhile"));
         let salvage = if name == volume.name { ", and `--as NAME` restores the readable files into another volume" } else { "" };
-        let other = if is_chosen { "`--at TIME` takes another copy" } else { "no older copy could take its place" };
+        let other = if is_chosen { "`--at TIME` takes another backup" } else { "no older backup could take its place" };
         return Err(if is_damaged { failure.hint(format!("{other}{salvage}")) } else { failure });
     }
 }

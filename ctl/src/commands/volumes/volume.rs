@@ -93,7 +93,7 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
 }
 
 async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
-    let status = session.client.status(false).await.map_err(|e| e.failure(format!("cannot list the copies of volume `{name}`")))?;
+    let status = session.client.status(false).await.map_err(|e| e.failure(format!("cannot list the backups of volume `{name}`")))?;
     let volume = with_copies(&status, &session.project()?, name)?;
     if session.out.json {
         let one = |copy: screen::ListedCopy| {
@@ -109,11 +109,11 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
 
 /// Shows the password for each repository that holds copies of the volume.
 async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
-    let what = format!("cannot show the password of the copies of volume `{name}`");
+    let what = format!("cannot show the password of the backups of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let volume = with_copies(&status, &session.project()?, name)?;
     if volume.copies.is_empty() {
-        return Err(Failure::negative(what).because("it has no copies"));
+        return Err(Failure::negative(what).because("it has no backups"));
     }
     let mut found = Vec::new();
     for copies in &volume.copies {
@@ -184,9 +184,15 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         _ if volume.disk.is_some() => "Its disk costs money for 7 more days, and is then deleted",
         (false, true) => "Its data is deleted after 7 days",
         (false, false) if volume.kept_ms > 0 => "No node has its data",
-        (false, false) => "The cluster forgets its copies, and no command brings it back",
+        (false, false) => "The cluster forgets its backups, and no command brings it back",
     };
-    if !ask(session.out, yes, &format!("{then}{}. Give up {}?", screen::fate_of_copies(volume), screen::sentence(volume, &status))).await? {
+    if !ask(
+        session.out,
+        yes,
+        &format!("{then}{}. Put {} into the trash?", screen::fate_of_copies(volume), screen::sentence(volume, &status)),
+    )
+    .await?
+    {
         return Err(Failure::negative("nothing was removed"));
     }
     let reply = give_up(&mut session, volume).await.map_err(|e| e.failure(what))?;
@@ -227,7 +233,7 @@ async fn restore(mut session: ClusterSession, name: &str, target: RestoreTarget<
     let yes = target.yes;
     let present = status.volumes.iter().find(|present| present.name == volume.name);
     if let Some(present) = present {
-        let question = format!("There is another {}. Give it up and restore the old one?", screen::sentence(present, &status));
+        let question = format!("There is another {}. Put it into the trash and restore the old one?", screen::sentence(present, &status));
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
@@ -247,7 +253,7 @@ async fn refill(mut session: ClusterSession, name: &str, from: &str, to: Option<
     let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
     let present = find(&status.volumes, &session.project()?, name);
     if let Some(present) = present {
-        let deleted = if present.kept_ms > 0 { "Its data is" } else { "Its data and its copies are" };
+        let deleted = if present.kept_ms > 0 { "Its data is" } else { "Its data and its backups are" };
         let question = format!("Replace {} with {from}? {deleted} deleted after 7 days.", screen::sentence(present, &status));
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
@@ -266,7 +272,10 @@ async fn rename(mut session: ClusterSession, name: &str, to: &str, yes: bool) ->
     let other = find(&status.volumes, &project, to).filter(|other| other.number != volume.number);
     let waits = (!volume.used_by.is_empty()).then(|| format!("{} cannot run until you apply the new name", volume.used_by.join(", ")));
     let replaces = other.map(|other| {
-        format!("{} is given up, its data is deleted after 7 days, and its copies stay with the name", screen::sentence(other, &status))
+        format!(
+            "{} is in the trash, its data is deleted after 7 days, and its backups stay with the name",
+            screen::sentence(other, &status)
+        )
     });
     let effects: Vec<String> = replaces.into_iter().chain(waits.clone()).collect();
     if !effects.is_empty() && !ask(session.out, yes, &format!("Rename {name} to {to}? Then {}.", effects.join("; "))).await? {
@@ -281,12 +290,12 @@ async fn rename(mut session: ClusterSession, name: &str, to: &str, yes: bool) ->
 
 /// Deletes repositories before `keep` is over.
 async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
-    let what = format!("cannot delete copies of volume `{name}`");
+    let what = format!("cannot delete backups of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     // A new copy shows that what stays is sound. It may fail for lack of the room that this command is to make.
     let has_older = find(&status.volumes, &session.project()?, name).is_some_and(|volume| volume.copies.len() > 1);
     let failure = if has_older { backup::make(&mut session, name, None, false).await.err() } else { None };
-    let doubt = failure.map(|why| format!("The copies that stay could NOT be checked ({}). ", why.in_one_line())).unwrap_or_default();
+    let doubt = failure.map(|why| format!("The backups that stay could NOT be checked ({}). ", why.in_one_line())).unwrap_or_default();
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let volume = with_copies(&status, &session.project()?, name)?;
     let is_removed = volume.node.is_empty();
@@ -299,14 +308,13 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let before_ms = if is_removed { u64::MAX } else { sound_ms.unwrap_or(0) };
     let old: Vec<_> = volume.copies.iter().filter(|copies| (1..before_ms).contains(&copies.at_ms) && !copies.due).collect();
     let Some(newest_ms) = old.iter().map(|copies| copies.at_ms).max() else {
-        let hint =
-            "its oldest copies go when their node is short of room, and a shorter `keep` in `cluster.backups()` ends them at the next copy";
-        return Err(Failure::negative(what).because("it has no repository before that of its newest sound copy").hint(hint));
+        let hint = "its oldest backups go when their node is short of room, and a shorter `keep` in `cluster.backups()` ends them at the next backup";
+        return Err(Failure::negative(what).because("it has no repository before that of its newest sound backup").hint(hint));
     };
     let which = match is_removed {
-        true => format!("ALL copies of the removed volume {}", volume.name),
+        true => format!("ALL backups of the removed volume {}", volume.name),
         false => {
-            format!("the copies of volume {} in earlier repositories, which are {} old or older", volume.name, age(now_ms(), newest_ms))
+            format!("the backups of volume {} in earlier repositories, which are {} old or older", volume.name, age(now_ms(), newest_ms))
         }
     };
     if !ask(session.out, yes, &format!("{doubt}Delete {which}? Nothing brings them back.")).await? {
@@ -376,7 +384,7 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
     let failure =
         Failure::negative(format!("there is no volume `{name}`")).not_found(Some(RefusalReason::NoVolume { volume: name.into() }));
     if status.left_copies.iter().any(|left| left.name == name) {
-        return failure.hint(format!("`disco volume restore {name}` brings it back, and `disco volume forget {name}` deletes its copies"));
+        return failure.hint(format!("`disco volume restore {name}` brings it back, and `disco volume forget {name}` deletes its backups"));
     }
     let others = status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
     // The volumes of a stack begin with its name.

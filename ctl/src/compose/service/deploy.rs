@@ -154,7 +154,7 @@ fn placement(service: &mut Service, node: &Node) -> Result<(), String> {
     let mut labels = Options::new();
     for (field, value) in node.fields(&["constraints", "preferences", "max_replicas_per_node"])? {
         if field != "constraints" {
-            service.shared.notes.warn(&value.place, format!("`placement.{field}` has no effect: copies are spread over all nodes"));
+            service.shared.notes.warn(&value.place, format!("`placement.{field}` has no effect: replicas are spread over all nodes"));
             continue;
         }
         for item in if let Value::List(items) = &value.value { items.as_slice() } else { &[] } {

@@ -164,7 +164,7 @@ fn choose<'a>(routers: &'a [Router<'a>], warn: &dyn Fn(&FilePosition, String)) -
                 continue;
             }
             if let Some(guard) = routers.iter().find(|other| other.guards(router, name)) {
-                warn(router.place, format!("{name} is not published: visitors would get past the route `{}`", guard.name));
+                warn(router.place, format!("{name} is not published: clients would get past the route `{}`", guard.name));
                 continue;
             }
             let earlier = chosen.iter().filter(|(known, ..)| includes(known, name)).max_by_key(|(known, ..)| *known);

@@ -50,7 +50,7 @@ impl<'a> Router<'a> {
         let obstacles = [
             of_middleware,
             options.keys().find(|key| key.contains('[')).map(|key| format!("`{key}` is not read; write one list with commas")),
-            option("tls.options").map(|name| format!("its TLS options `{name}` may ask visitors for a certificate")),
+            option("tls.options").map(|name| format!("its TLS options `{name}` may ask clients for a certificate")),
             (!is_plain && !is_secure).then(|| format!("its entry point `{entry_points}` may be internal")),
             names.is_none().then(|| "its rule must be a `Host`, or a `Host` and a `PathPrefix`".to_owned()),
             add_service(labels, option("service"), only_port, &mut effects.options).err(),

@@ -22,7 +22,7 @@ pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<Stri
             aws.make_bucket(name).map_err(cannot())?;
             format!("made the private bucket {name}; it keeps deleted files for {OLD_VERSIONS_DAYS} days")
         }
-        _ => format!("warning: bucket {name} exists and keeps no versions, so any node can delete the copies for good"),
+        _ => format!("warning: bucket {name} exists and keeps no versions, so any node can delete the backups for good"),
     }];
     if has_own_role(aws, &notes) {
         aws.permit_bucket(name).map_err(cannot())?;
@@ -40,7 +40,7 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
             project.progress.line(format!("warning: the nodes have a role of yours: let it read s3://{} (docs/aws.md)", plain(folder)));
         }
     } else if !folders.is_empty() {
-        aws.permit_old_copies(&folders).map_err(failed("cannot let the nodes read the old copies"))?;
+        aws.permit_old_copies(&folders).map_err(failed("cannot let the nodes read the old backups"))?;
     }
     let Some(old) = backup.own_buckets().next() else { return Ok(()) };
     // A name from the option `storage` stays. The default name changes with the cluster's id.
@@ -55,7 +55,7 @@ pub fn kept(project: &mut Project) -> Result<Vec<String>, Failure> {
     let (aws, notes) = (provider(project)?, AwsRecord::read(&project.context)?);
     let named = if notes.keeps_role || notes.taking_over { aws.permitted_buckets().unwrap_or_default() } else { Vec::new() };
     let notes = AwsRecord::change(&project.context, |notes| named.into_iter().for_each(|name| _ = notes.buckets.entry(name).or_default()))?;
-    let line = |name| format!("bucket {name} stays, with the copies in {}/; it costs money until you delete it in S3", aws.cluster());
+    let line = |name| format!("bucket {name} stays, with the backups in {}/; it costs money until you delete it in S3", aws.cluster());
     Ok(notes.buckets.keys().map(line).collect())
 }
 

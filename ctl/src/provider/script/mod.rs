@@ -333,7 +333,7 @@ fn check_has_ended(former: &Cloud) -> Result<(), Failure> {
     }
     Err(Failure::negative(format!("the cluster of the backup still has the instances {}", ids.join(", ")))
         .because("a restore needs new machines, and the services of that cluster must not run twice")
-        .hint("they may have newer data than the copies: save the folders of their volumes, then terminate them"))
+        .hint("they may have newer data than the backups: save the folders of their volumes, then terminate them"))
 }
 
 /// Stores the script that is in the folder now, if it lists at least as many machines as the stored one.

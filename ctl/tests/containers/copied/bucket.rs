@@ -18,7 +18,7 @@ fn a_volume_comes_back_from_its_bucket_with_disco_and_with_restic() {
     project.write("cluster.js", &super::SCRIPT.replace("// options", "cluster.backups({ to: 's3' });"));
     fails(&project, &["apply", "--yes"], "needs a cluster on AWS");
     let said = with_line(project.command(&["backup", &project.path().join("lab.age").display().to_string()]), PASSPHRASE);
-    assert!(said.as_ref().is_ok_and(|said| said.contains("not copied, so a restore needs their sources: app:latest")), "{said:?}");
+    assert!(said.as_ref().is_ok_and(|said| said.contains("not saved, so a restore needs their sources: app:latest")), "{said:?}");
     project.ok(&["secret", "rm", "disco backup"]);
     declare(&project, &format!("cluster.backups({{ to: 's3://copies/lab', endpoint: '{endpoint}' }});"));
     fails(&project, &["volume", "backup", "data"], "`disco secret set s3`");

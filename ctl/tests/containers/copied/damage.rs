@@ -39,7 +39,7 @@ fn a_damaged_copy_is_made_again_and_a_volume_without_its_folder_waits_for_it() {
     fails(
         &project,
         &["volume", "restore", "data", "--at", at, "--as", "rest"],
-        "1 of the copy's files or folders cannot be read: \"photo\"",
+        "1 of the backup's files or folders cannot be read: \"photo\"",
     );
     let rest = folder_of(&project, "rest");
     assert!(rest.join("a").exists() && !rest.join("photo").exists());

@@ -83,7 +83,7 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
             seen.dedup();
             seen.len() >= children || command.try_wait().is_ok_and(|ended| ended.is_some())
         };
-        wait_until(SOON, "the copying process", has_begun, || project.tell());
+        wait_until(SOON, "the backup process", has_begun, || project.tell());
         let (address, _) = seen.pop().expect("the work needs a process");
         let delay = Duration::from_millis(chance.below(600) >> chance.below(4));
         park_timeout(delay);

@@ -20,7 +20,7 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     declare(&project, r#"cluster.volume("data", { on_loss: { restore: "20s" } });"#);
     let has_lease = || !is_running(first) && project.tasks("db").len() == 1 && written(&project).is_some();
     wait_until(SOON, "the service to start again with a lease", has_lease, || project.tell());
-    assert!(project.ok(&["status"]).contains("`on_loss` could not restore volume data now: data has no copy"), "{}", project.tell());
+    assert!(project.ok(&["status"]).contains("`on_loss` could not restore volume data now: data has no backup"), "{}", project.tell());
     project.ok(&["volume", "backup", "data"]);
     wait_until(SOON, "the standby to have the copy", || volumes(&project)[0]["standby"]["ready"] == true, || project.tell());
     fs::write(folder_of(&project, "data").join("later"), "caught up").expect("the disk works");
@@ -39,8 +39,8 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
         assert!(!is_replaced || !is_running(task.pid), "the old task must end before the volume is replaced");
         is_replaced
     };
-    wait_until(SOON, "the copy to take the place of the volume", is_replaced, || project.tell());
-    println!("the copy has taken over after {:?}", began.elapsed());
+    wait_until(SOON, "the backup to take the place of the volume", is_replaced, || project.tell());
+    println!("the backup has taken over after {:?}", began.elapsed());
     let (new, left) = (folder_of(&project, "data"), fs::read(old.join("a")).expect("the old volume has the file"));
     assert!(volumes(&project)[0]["node"] == standby && new.join("later").exists());
     let length = || fs::metadata(new.join("a")).expect("the copy has the file").len();
@@ -54,6 +54,6 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     project.pid(&name(&instance)).into_iter().for_each(|pid| signal("-CONT", pid));
     project.wait_for_managers(3, SOON);
     wait_until(SOON, "the old task to be forgotten", || project.tasks("db").len() == 1, || project.tell());
-    assert!(project.tasks("db")[0].node != task.node && project.ok(&["volume", "ls"]).contains("a copy has taken its place"));
+    assert!(project.tasks("db")[0].node != task.node && project.ok(&["volume", "ls"]).contains("a backup has taken its place"));
     assert!(fs::read(old.join("a")).is_ok_and(|now| now == left), "the old volume must not change");
 }

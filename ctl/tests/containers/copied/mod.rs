@@ -110,7 +110,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     project.ok(&["volume", "restore", "data", "--as", "older", "--at", earlier.split("  ").next().expect("a time")]);
     let older = fs::read_to_string(folder_of(&project, "older").join("a")).expect("the copy has the file").lines().count();
     assert!((at_first..=first).contains(&older) && folder_of(&project, "older").join("deleted").exists(), "{older} lines");
-    fails(&project, &["volume", "restore", "data", "--at", "1d", "--yes"], "no copy from that time or before");
+    fails(&project, &["volume", "restore", "data", "--at", "1d", "--yes"], "no backup from that time or before");
 
     // Rename the node's `discod` executable, so that the cluster cannot restart the node after the kill.
     let address = project.tasks("db")[0].address.clone();
@@ -118,7 +118,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     let away = program.with_extension("away");
     fs::rename(&program, &away).expect("the instance has its own program");
     kill_together(&project.processes_of(&address));
-    let is_lost = || text(&project.disco(&["volume", "ls"]).stdout).contains("`disco volume restore data` goes on with the copy");
+    let is_lost = || text(&project.disco(&["volume", "ls"]).stdout).contains("`disco volume restore data` goes on with the backup");
     wait_until(SOON, "the cluster to notice that the node is lost", is_lost, || project.tell());
     project.ok(&["volume", "restore", "data", "--yes"]);
     let goes_on = || written(&project).is_some_and(|(lines, _)| lines > first);
@@ -129,7 +129,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     project.wait_for_managers(3, SOON);
     wait_until(SOON, "the old task to be forgotten", || project.tasks("db").len() == 1, || project.tell());
     let listed = text(&project.disco(&["volume", "ls"]).stdout);
-    assert!(listed.contains("a copy has taken its place"), "{listed}");
+    assert!(listed.contains("a backup has taken its place"), "{listed}");
     assert!(project.tasks("db")[0].node != lost, "{listed}");
     project.ok(&["destroy", "--yes"]);
 }

@@ -13,7 +13,7 @@ fn copies_follow_their_options_a_move_takes_all_files_and_a_folder_replaces_them
            cluster.volume("data", { backup: { before: ["/busybox", "cp", "/data/rows", "/data/dump"], skip: ["rows"], pause: "1m" } });"#,
     );
     fails(&project, &["volume", "backup", "data"], "exit code 1: cp: can't stat '/data/rows'");
-    assert!(project.ok(&["status"]).contains("volume data was not copied: `backup.before` has failed"), "{}", project.tell());
+    assert!(project.ok(&["status"]).contains("volume data was not backed up: `backup.before` has failed"), "{}", project.tell());
     let (rows, old) = (noise(1536), folder_of(&project, "data"));
     fs::write(old.join("rows"), &rows).expect("the disk works");
     // A backup pauses the service's task for a moment. It must also pause a program that `disco exec` has started in that task.
@@ -39,7 +39,7 @@ fn copies_follow_their_options_a_move_takes_all_files_and_a_folder_replaces_them
     let new = folder_of(&project, "data");
     assert!(new != old && fs::read(new.join("rows")).is_ok_and(|moved| moved == rows));
     let is_elsewhere = || volumes(&project)[0]["copies"][1]["at_ms"].is_u64();
-    wait_until(SOON, "a copy on another node", is_elsewhere, || project.tell());
+    wait_until(SOON, "a backup on another node", is_elsewhere, || project.tell());
 
     let saved = tempfile::tempdir().expect("a temporary folder");
     fs::write(saved.path().join("a"), "saved\n".repeat(100_000)).expect("the disk works");

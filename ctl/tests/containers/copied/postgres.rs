@@ -77,7 +77,7 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
         assert!(found > transfers, "the load stopped too early: copy {round} has {found} transfers");
         transfers = found;
     }
-    println!("{copies} copies of PostgreSQL in {:.1?}; the last one has {transfers} transfers", began.elapsed());
+    println!("{copies} backups of PostgreSQL in {:.1?}; the last one has {transfers} transfers", began.elapsed());
 
     // Now turn the pause off, and check that a copy breaks. Without this check, the loop above would not prove that the pause helps.
     project.write("cluster.js", &script("0"));

@@ -81,7 +81,7 @@ impl Play {
             let all = || volume["copies"].as_array().expect("a list").iter();
             all().all(|copies| copies["due"] == false) && all().any(|copies| copies["damaged"] == false && copies["node"] != volume["node"])
         };
-        wait_until(SOON, "a sound copy on another node", is_idle, || self.project.ok(&["volume", "ls", "--json"]));
+        wait_until(SOON, "a sound backup on another node", is_idle, || self.project.ok(&["volume", "ls", "--json"]));
         let listed: Vec<Value> = serde_json::from_str(&self.project.ok(&["volume", "copies", &self.name, "--json"])).expect("it is JSON");
         for copy in &listed {
             self.copies.entry(copy["at_ms"].as_u64().expect("a time")).or_insert_with(|| self.files.clone());

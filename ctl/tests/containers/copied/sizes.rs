@@ -35,7 +35,7 @@ fn a_volume_keeps_its_size_wherever_its_data_goes_and_nothing_stays_mounted() {
     // to finish.
     declare(&project, r#"cluster.backups({ rate: "64KiB" });"#);
     let (mut copy, lock) = (project.spawn(&["volume", "backup", "data"]), folder_of(&project, "data").with_file_name(".data.1.lock"));
-    wait_until(SOON, "the copy to begin", || lock.exists(), || project.tell());
+    wait_until(SOON, "the backup to begin", || lock.exists(), || project.tell());
     declare(&project, r#"cluster.volume("data", { size: "32MiB" });"#);
     assert!(folder_of(&project, "data").is_file(), "`disco apply` must wait for the change");
     let lines = goes_on(&project, 32, lines);

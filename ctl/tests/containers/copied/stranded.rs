@@ -24,7 +24,7 @@ fn data_comes_back_after_a_failed_migration_and_a_clean_up_and_follows_a_new_nam
     let (project, photo, library) = (writing(), noise(256), tempfile::tempdir().expect("a temporary folder"));
     let has_photo = |folder: &Path| fs::read(folder.join("photo")).is_ok_and(|found| found == photo);
     fs::write(folder_of(&project, "data").join("photo"), &photo).expect("the disk works");
-    assert!(project.ok(&["status"]).contains("has no copy yet (data)"), "{}", project.tell());
+    assert!(project.ok(&["status"]).contains("has no backup yet (data)"), "{}", project.tell());
 
     project.ok(&["image", "push", "next", &archive(library.path(), "next page").display().to_string()]);
     let next = SCRIPT.replace(r#"image: "app""#, r#"image: "next", restart: "never", update: { rollback: true }"#);
@@ -32,7 +32,7 @@ fn data_comes_back_after_a_failed_migration_and_a_clean_up_and_follows_a_new_nam
     let applied = project.disco(&["apply", "--yes"]);
     let said = text(&applied.stdout) + &text(&applied.stderr);
     assert!(
-        said.contains("volume `data` is copied first") && !applied.status.success() && !has_photo(&folder_of(&project, "data")),
+        said.contains("volume `data` is backed up first") && !applied.status.success() && !has_photo(&folder_of(&project, "data")),
         "{said}"
     );
     run_named_command(&project, said.rsplit("has failed at service").next().expect("there is a last part"));
@@ -44,7 +44,7 @@ fn data_comes_back_after_a_failed_migration_and_a_clean_up_and_follows_a_new_nam
     files.flatten().for_each(|file| fs::remove_file(file.path()).expect("the disk works"));
     project.ok(&["volume", "backup", "data"]);
     let mut scale = project.command(&["service", "scale", "db", "1"]).spawn().expect("disco starts");
-    until_problem(&project, "volume data is empty, but its copy has data");
+    until_problem(&project, "volume data is empty, but its backup has data");
     scale.kill().and_then(|()| scale.wait()).expect("it is a child of this process");
     run_named_command(&project, &until_problem(&project, "volume data has lost most of its data"));
 
@@ -57,7 +57,7 @@ fn data_comes_back_after_a_failed_migration_and_a_clean_up_and_follows_a_new_nam
     wait_until(SOON, "the service to write", || written(&project).is_some(), || project.tell());
     assert!(has_photo(Path::new(&format!("/proc/{}/root/data", project.tasks("db")[0].pid))));
 
-    assert!(project.ok(&["status"]).contains(&format!("folders of nodes are not copied ({path})")), "{}", project.tell());
+    assert!(project.ok(&["status"]).contains(&format!("bind mounts are not backed up ({path})")), "{}", project.tell());
     project.ok(&["volume", "backup", &path]);
     fails(&project, &["volume", "restore", &path, "--yes"], "`--as NAME` restores it into a volume");
     project.ok(&["volume", "restore", &path, "--as", "library"]);

@@ -2,5 +2,6 @@
 //! needs it. A rule that differs in one condition stays where it is, and names its kind.
 
 mod copies;
+mod sentences;
 mod state;
 pub(super) mod tokens;

@@ -114,7 +114,8 @@ impl State {
         if let Some(id) = proposal.request {
             let by_number = !self.allows(kinds::ANSWERS_BY_AGE);
             let keeps_reasons = self.allows(kinds::CODES);
-            self.clients.remember(id, index, &outcome, by_number, keeps_reasons);
+            let stored = self.stored_outcome(&outcome);
+            self.clients.remember(id, index, &stored, by_number, keeps_reasons);
         }
         (index, outcome)
     }
@@ -239,7 +240,7 @@ impl State {
         }
         let keeping: Vec<String> = self.machines_with_data().collect();
         if nodes < self.desired_nodes && keeping.len() > nodes as usize {
-            let why = "machines have volumes, and end only after `disco volume rm` has given up their data";
+            let why = "machines have volumes, and end only after `disco volume rm` has put them into the trash";
             return CommandOutcome::refused("has_volumes", format!("{} {why}: {}", keeping.len(), keeping.join("; ")));
         }
         self.count_awaited_nodes(nodes);

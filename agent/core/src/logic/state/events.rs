@@ -21,7 +21,7 @@ impl State {
 
     pub(super) fn event(&mut self, name: &str, subject: &str, text: &str) {
         debug_assert!(event::NAMES.split(' ').any(|known| known == name), "scripts cannot wait for `{name}`: add it to `event::NAMES`");
-        let text = bounded(text, EVENT_TEXT_BYTES_MAX);
+        let text = bounded(&self.stored_sentence(text), EVENT_TEXT_BYTES_MAX);
         let subject = bounded(subject, EVENT_TEXT_BYTES_MAX);
         self.events.push_back(Event { id: self.next_event, at_ms: self.stamp_ms, name: name.into(), subject, text });
         self.next_event += 1;

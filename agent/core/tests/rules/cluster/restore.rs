@@ -23,7 +23,7 @@ const NEW: NodeId = NodeId(11);
 /// a copy in a bucket, and `job` had finished.
 fn restored() -> Cluster {
     let bucket = Bucket { path: "b".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
-    let mut old = declared(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }, "copies of volumes");
+    let mut old = declared(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }, "backups of volumes");
     old.set("web", spec("a", 2));
     old.set("job", spec("a", 1));
     old.settle();

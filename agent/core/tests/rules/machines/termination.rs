@@ -69,7 +69,7 @@ fn a_cluster_cannot_have_fewer_nodes_than_machines_with_volumes() {
         let proposal = Proposal { stamp_ms: 1, term: 1, request: None, command: Command::Scale(nodes), fence: None };
         play.state.apply(99, 1, proposal).1
     };
-    let why = "2 machines have volumes, and end only after `disco volume rm` has given up their data: \
+    let why = "2 machines have volumes, and end only after `disco volume rm` has put them into the trash: \
                n2 has the volume v2 (not used); n3 has the volume v3 (not used)";
     assert_eq!(scale(1), CommandOutcome::Refused { code: "has_volumes", why: why.into(), reason: None });
     assert_eq!(scale(2), CommandOutcome::Done);

@@ -311,7 +311,7 @@ fn waiting_for_room() -> Cluster {
 #[test]
 fn a_rollout_that_takes_too_long_fails() {
     let mut cluster = waiting_for_room();
-    assert_eq!(cluster.service("web").roll, Rollout::InProgress, "the update must wait for room for a new copy");
+    assert_eq!(cluster.service("web").roll, Rollout::InProgress, "the update must wait for room for a new replica");
     cluster.advance(10_001);
     cluster.settle();
     assert_eq!(stopped(&cluster), "it was not complete after 10 s (`update.deadline`): no node has 2 GiB free (most is 1 GiB, on n3)");

@@ -77,7 +77,7 @@ fn while_an_update_waits_the_old_version_keeps_all_its_copies() {
     cluster.plan();
     cluster.plan();
     let other = format!("{}:a", 3 - lost);
-    assert_eq!(cluster.tasks("web"), [other.clone(), other], "no copy may be missing while the update waits");
+    assert_eq!(cluster.tasks("web"), [other.clone(), other], "no replica may be missing while the update waits");
 
     cluster.advance(300_000);
     cluster.plan();

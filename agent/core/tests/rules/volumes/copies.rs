@@ -102,9 +102,9 @@ fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
     cluster.advance(DAY_MS);
     assert_eq!(cluster.plan(), copied());
     cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into(), is_full: false }));
-    assert!(cluster.problems().iter().all(|problem| !problem.contains("copy")), "{:?}", cluster.problems());
+    assert!(cluster.problems().iter().all(|problem| !problem.contains("backup")), "{:?}", cluster.problems());
     cluster.advance(DAY_MS);
-    assert!(cluster.problems().iter().any(|problem| problem.contains("the newest copy of volume data is 2 d old: the disk is full")));
+    assert!(cluster.problems().iter().any(|problem| problem.contains("the newest backup of volume data is 2 d old: the disk is full")));
 }
 
 #[test]
@@ -133,14 +133,14 @@ fn a_volume_without_backup_or_without_a_second_disk_is_no_problem() {
     alone.settle();
     alone.advance(3 * DAY_MS);
     assert_eq!((alone.plan(), alone.problems()), (vec![], vec![]));
-    assert!(alone.notes()[0].starts_with("there is no second disk for copies of volumes (data)"), "{:?}", alone.notes());
+    assert!(alone.notes()[0].starts_with("there is no second disk for backups of volumes (data)"), "{:?}", alone.notes());
     alone.add(2);
     assert_eq!(alone.plan(), copied());
     alone.forget_clock();
-    assert_eq!(alone.problems(), ["volume data has no copy"], "even a new leader must report this");
+    assert_eq!(alone.problems(), ["volume data has no backup"], "even a new leader must report this");
     complete(&mut alone);
     assert!(alone.problems().is_empty());
-    assert!(matches!(&alone.notes()[..], [note] if note.starts_with("folders of nodes are not copied (/mnt)")), "{:?}", alone.notes());
+    assert!(matches!(&alone.notes()[..], [note] if note.starts_with("bind mounts are not backed up (/mnt)")), "{:?}", alone.notes());
 }
 
 #[test]
@@ -152,10 +152,10 @@ fn a_copy_that_keeps_failing_does_not_pause_its_service_all_day() {
         if cluster.plan() == copied() {
             attempts[hour / 24] += 1;
             fail(&mut cluster, 2, false);
-            assert_eq!(cluster.notes(), ["volume data was not copied: no luck"]);
+            assert_eq!(cluster.notes(), ["volume data was not backed up: no luck"]);
         }
     }
-    assert_eq!((attempts, cluster.problems()), ([3, 1], vec!["volume data has no copy: no luck".into()]));
+    assert_eq!((attempts, cluster.problems()), ([3, 1], vec!["volume data has no backup: no luck".into()]));
 }
 
 #[test]
@@ -226,8 +226,8 @@ fn volumes_of_linked_services_are_copied_in_one_go_and_the_database_first() {
 #[test]
 fn until_an_upgrade_is_finished_repositories_are_replaced_and_deleted_whole() {
     let bucket = Bucket { path: "b".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
-    let mut cluster = declared(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }, "copies of volumes");
-    assert_eq!(cluster.problems(), ["copies to s3://b need a key: the secret `s3` is not set: `disco secret set s3`"]);
+    let mut cluster = declared(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }, "backups of volumes");
+    assert_eq!(cluster.problems(), ["backups to s3://b need a key: the secret `s3` is not set: `disco secret set s3`"]);
     cluster.state.kinds_allowed = Some(8);
     for repository in 2..=4 {
         cluster.advance(61 * DAY_MS);
@@ -273,7 +273,7 @@ fn a_node_with_the_last_copy_of_a_lost_volume_stays() {
     cluster.apply(Command::Volume(Copied { repository: 2, copy: copy(5) }));
     assert_eq!(cluster.state.keeps_data(NodeId(2)), None);
     cluster.mark_lost(1);
-    assert_eq!(cluster.state.keeps_data(NodeId(2)).as_deref(), Some("n2 has the newest copy of the volume data, whose node is lost"));
+    assert_eq!(cluster.state.keeps_data(NodeId(2)).as_deref(), Some("n2 has the newest backup of the volume data, whose node is lost"));
     assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), CommandOutcome::Refused { code: "has_volumes", .. }));
 }
 
@@ -324,7 +324,7 @@ fn the_copies_follow_the_name_when_a_restore_is_undone() {
             assert_eq!(
                 cluster.calls(),
                 [PlannedCall::CopyVolume { repository: 2, volume: number }],
-                "this data must become the newest copy"
+                "this data must become the newest backup"
             );
         }
         change(&mut cluster, Delete { number: 3, early: true });
@@ -360,18 +360,22 @@ fn a_copy_that_finds_damage_begins_a_new_repository_but_only_once() {
     assert_eq!(cluster.calls(), [PlannedCall::CopyVolume { repository: 3, volume: 1 }]);
     damage(&mut cluster, 3, None, false);
     assert_eq!((cluster.plan(), cluster.calls()), (vec![], vec![]), "a keeper that spoils all data must not cause endless copies");
-    assert!(cluster.notes().iter().any(|note| note.starts_with("the newest copy of volume data may be damaged")), "{:?}", cluster.notes());
+    assert!(
+        cluster.notes().iter().any(|note| note.starts_with("the newest backup of volume data may be damaged")),
+        "{:?}",
+        cluster.notes()
+    );
     cluster.advance(HOUR_MS);
     assert_eq!(cluster.plan(), copied());
     complete(&mut cluster);
     assert_eq!(cluster.state.repositories_of(1).map(|(number, _)| number).collect::<Vec<_>>(), [2, 4]);
-    assert_eq!(cluster.notes(), ["older copies of volume data may be damaged: `disco volume copies data` shows which"]);
+    assert_eq!(cluster.notes(), ["older backups of volume data may be damaged: `disco volume copies data` shows which"]);
 }
 
 #[test]
 fn a_restore_that_finds_damage_causes_a_new_copy_and_costs_no_history() {
     for is_filled in [false, true] {
-        let mut cluster = declared(BackupOptions { keep_ms: Some(10 * DAY_MS), ..BackupOptions::default() }, "copies of volumes");
+        let mut cluster = declared(BackupOptions { keep_ms: Some(10 * DAY_MS), ..BackupOptions::default() }, "backups of volumes");
         let kept_after = |cluster: &mut Cluster, days: u64| {
             for _ in 0..days {
                 cluster.advance(DAY_MS);

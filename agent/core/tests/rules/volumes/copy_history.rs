@@ -60,7 +60,7 @@ fn the_copies_of_a_removed_volume_outlive_its_data_until_keep_is_over() {
 
 #[test]
 fn a_copy_that_has_lost_its_data_pushes_out_no_older_one_until_a_person_accepts() {
-    let mut cluster = declared(BackupOptions { keep_ms: Some(2 * DAY_MS), ..BackupOptions::default() }, "copies of volumes");
+    let mut cluster = declared(BackupOptions { keep_ms: Some(2 * DAY_MS), ..BackupOptions::default() }, "backups of volumes");
     let full = [100 << 20, 60 << 20, 90 << 20].map(|bytes| copy_of(&mut cluster, bytes));
     assert!(cluster.problems().is_empty());
     for _ in 0..40 {
@@ -121,8 +121,8 @@ fn data_is_named_until_it_is_copied_and_a_folder_is_copied_if_that_is_declared()
     cluster.set("app", with("a", &["/mnt/a", "/mnt/b", "/var/run/docker.sock"]));
     cluster.settle();
     let named = |cluster: &Cluster| cluster.notes().iter().filter_map(|note| Some(note.split_once(':')?.0.into())).collect::<Vec<String>>();
-    let folders = "folders of nodes are not copied (/mnt/b)";
-    assert_eq!(named(&cluster), ["the data of some volumes has no copy yet (/mnt/a, data)", folders]);
+    let folders = "bind mounts are not backed up (/mnt/b)";
+    assert_eq!(named(&cluster), ["the data of some volumes has no backup yet (/mnt/a, data)", folders]);
     hours_of_copies(&mut cluster, 1);
     assert_eq!((named(&cluster), listed(&cluster, "/mnt/a").len()), (vec![folders.into()], 1));
 }

@@ -75,7 +75,7 @@ impl Play {
                 change(&mut self.cluster, Copy { name, node: None, is_planned: false });
                 let count = self.made.len();
                 self.work();
-                assert!(self.made.len() > count, "a copy must be made, also after damage");
+                assert!(self.made.len() > count, "a backup must be made, also after damage");
             }
             (2, ..) => self.damaged.extend(self.made.keys().nth_back((random / 16 % 2) as usize)),
             (3, _, Some(number)) => change(&mut self.cluster, Restore { number, replace: true, import: None }),

@@ -51,7 +51,7 @@ fn the_volumes_of_a_service_move_together_and_the_last_copy_waits_for_its_end() 
     done(&mut cluster, Early);
     assert_eq!((cluster.plan(), cluster.tasks("db")), (vec![], vec!["1:a".into()]));
     done(&mut cluster, Early);
-    assert_eq!(cluster.calls(), [], "the last copy must wait until the tasks have ended");
+    assert_eq!(cluster.calls(), [], "the last backup must wait until the tasks have ended");
     cluster.settle();
     let place = Command::TaskPlace { service: "db".into(), version: cluster.service("db").version, node: NodeId(1) };
     assert!(matches!(cluster.apply(place), CommandOutcome::Refused { .. }));

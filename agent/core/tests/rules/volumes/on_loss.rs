@@ -79,7 +79,7 @@ fn the_volumes_of_a_service_are_restored_together_and_the_old_data_keeps_its_nod
     assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Refused { code: "has_volumes", .. }));
     let dropped =
         |cluster: &Cluster| Vec::from_iter(cluster.problems().into_iter().filter(|text| text.contains("lacks acknowledged writes")));
-    assert!(dropped(&cluster)[0].contains("a copy that was 1 min old. The later writes are in data.1"), "{:?}", cluster.problems());
+    assert!(dropped(&cluster)[0].contains("a backup that was 1 min old. The later writes are in data.1"), "{:?}", cluster.problems());
     cluster.apply(Command::Volume(Accept("data".into())));
     assert!(matches!(&dropped(&cluster)[..], [only] if only.starts_with("volume more")));
     [1, 2].into_iter().for_each(|number| drop(cluster.apply(Command::Volume(Delete { number, early: true }))));
@@ -132,7 +132,7 @@ fn the_status_says_why_a_volume_would_not_be_restored() {
     let mut cluster = lost([Some(AFTER_MS), None]);
     assert_eq!(arriving_after(&mut cluster, 100 * AFTER_MS), []);
     let way_out = "node n1 is lost: silent; its services may still run and write there. Only if its machine is off and will not return, \
-                   `disco volume restore data` continues with the newest copy of volume data, which is 1 h old";
+                   `disco volume restore data` continues with the newest backup of volume data, which is 1 h old";
     assert_eq!(cluster.problems()[0], way_out);
     bring_back(&mut cluster, 1);
     assert_eq!(
@@ -146,7 +146,7 @@ fn the_status_says_why_a_volume_would_not_be_restored() {
     let mut cluster = lost([Some(AFTER_MS); 2]);
     cluster.mark_lost(2);
     assert_eq!(arriving_after(&mut cluster, AFTER_MS), []);
-    assert_eq!(cluster.notes()[0], "volume data is not restored yet: the newest copy of data is on n2, which is lost");
+    assert_eq!(cluster.notes()[0], "volume data is not restored yet: the newest backup of data is on n2, which is lost");
 }
 
 fn standbys(cluster: &Cluster) -> Vec<(u64, bool)> {

@@ -131,7 +131,7 @@ fn commands_that_would_lose_data_are_refused_with_a_hint() {
         (
             Command::NodeRemove(NodeId(1)),
             "has_volumes",
-            "n1 has the volume data (used by db); `disco volume rm` gives up a volume and its data",
+            "n1 has the volume data (used by db); `disco volume rm` puts a volume and its data into the trash",
         ),
         (
             Command::ServiceScale { name: "db".into(), replicas: 2 },
@@ -164,7 +164,7 @@ fn a_volume_that_is_given_up_ends_its_tasks_and_the_next_one_begins_empty() {
     cluster.apply(Command::ServiceRollback("db".into()));
 
     assert_eq!(cluster.apply(Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })), CommandOutcome::Done);
-    assert_eq!(cluster.tasks("db").len(), 0, "no task may write to a volume that was given up");
+    assert_eq!(cluster.tasks("db").len(), 0, "no task may write to a volume in the trash");
     cluster.settle();
     let volume = cluster.state.volume("data").expect("the next task has created the volume");
     assert_eq!((cluster.tasks("db").len(), volume.number), (1, 2));
@@ -310,7 +310,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     assert_eq!((cluster.state.volume("data").map(|volume| volume.number), given_up(&cluster)), (Some(2), vec![1]));
 
     // The service now has a new, empty volume. Ask for the old volume back.
-    let why = "there is another volume data, which would be given up".to_owned();
+    let why = "there is another volume data, which would go into the trash".to_owned();
     assert_eq!(crate::codes::refusal(change(&mut cluster, restore(1, false))), ("taken", why));
     assert_eq!(change(&mut cluster, restore(1, true)), CommandOutcome::Done);
     assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task may keep using the replaced volume");

@@ -40,7 +40,7 @@ fn beg_for_room(cluster: &mut Cluster) -> Vec<usize> {
 
 #[test]
 fn a_copy_goes_at_the_age_keep_and_a_gap_ends_no_history() {
-    let mut cluster = declared(BackupOptions { keep_ms: Some(8 * DAY_MS), ..BackupOptions::default() }, "copies of volumes");
+    let mut cluster = declared(BackupOptions { keep_ms: Some(8 * DAY_MS), ..BackupOptions::default() }, "backups of volumes");
     let mut times = Vec::new();
     for day in 0..30 {
         times.push(copy_of(&mut cluster, 5));
@@ -51,7 +51,7 @@ fn a_copy_goes_at_the_age_keep_and_a_gap_ends_no_history() {
     assert_eq!(cluster.state.repositories().count(), 1);
     cluster.advance(100 * DAY_MS);
     cluster.plan();
-    assert!(listed(&cluster, "data").len() >= 8, "without a new copy, none goes");
+    assert!(listed(&cluster, "data").len() >= 8, "without a new backup, none goes");
     copy_of(&mut cluster, 5);
     assert!(listed(&cluster, "data").len() >= 7);
 }

@@ -59,7 +59,7 @@ fn a_migration_waits_for_the_copy_and_runs_at_the_volume() {
 fn an_update_waits_for_its_copy_beyond_the_deadline_and_names_it_when_it_goes_back() {
     let mut cluster = with_db();
     copy_of(&mut cluster, 5);
-    assert!(update(&mut cluster, "broken").contains("volume `data` is copied first\""));
+    assert!(update(&mut cluster, "broken").contains("volume `data` is backed up first\""));
     cluster.advance(10 * cluster.service("db").spec().update.deadline_ms);
     go_on(&mut cluster);
     assert_eq!((cluster.tasks("db"), &cluster.service("db").roll, cluster.problems()), (vec!["1:a".into()], &Rollout::InProgress, vec![]));
@@ -74,10 +74,10 @@ fn an_update_waits_for_its_copy_beyond_the_deadline_and_names_it_when_it_goes_ba
 fn a_promised_copy_that_fails_stops_the_update_once() {
     let mut cluster = with_db();
     copy_of(&mut cluster, 5);
-    for (words, task) in [("is copied first\"", "1:a"), ("but the update goes on if that fails", "1:b")] {
+    for (words, task) in [("is backed up first\"", "1:a"), ("but the update goes on if that fails", "1:b")] {
         assert!(update(&mut cluster, "b").contains(words));
         fail(&mut cluster, 2, false);
-        assert_eq!(cluster.service("db").copies().notes(), ["volume data was not copied before the update: no luck"]);
+        assert_eq!(cluster.service("db").copies().notes(), ["volume data was not backed up before the update: no luck"]);
         go_on(&mut cluster);
         assert_eq!(cluster.tasks("db"), [task]);
     }
@@ -89,9 +89,9 @@ fn without_a_copy_the_plan_says_why_and_the_update_goes_on() {
     [2, 3].into_iter().for_each(|node| alone.mark_lost(node));
     copy_of(&mut large, 11 << 30);
     large.mark_lost(2);
-    for (mut cluster, why) in [(alone, "there is no other node"), (every(None), "its `backup` is off"), (large, "a large first copy")] {
+    for (mut cluster, why) in [(alone, "there is no other node"), (every(None), "its `backup` is off"), (large, "a large first backup")] {
         let said = update(&mut cluster, "b");
-        assert!(said.contains(&format!("volume `data` is not copied first: {why}")), "{said}");
+        assert!(said.contains(&format!("volume `data` is not backed up first: {why}")), "{said}");
         assert_eq!(cluster.tasks("db"), ["1:b"]);
     }
 }
@@ -103,7 +103,7 @@ fn the_restart_of_a_stopped_update_tries_the_copy_again() {
     update(&mut cluster, "stays");
     fail(&mut cluster, 2, false);
     go_on(&mut cluster);
-    assert!(cluster.problems()[0].contains("stopped: volume data was not copied before the update"), "{:?}", cluster.problems());
+    assert!(cluster.problems()[0].contains("stopped: volume data was not backed up before the update"), "{:?}", cluster.problems());
     cluster.apply(Command::ServiceRestart("db".into()));
     go_on(&mut cluster);
     assert_eq!((cluster.tasks("db"), complete(&mut cluster)), (vec!["1:a".into()], vec!["data".into()]));

@@ -110,7 +110,7 @@ impl Volumes {
                 }
                 _ => false,
             };
-            assert!(may, "violation: volume {number} is given up by {command:?}");
+            assert!(may, "violation: volume {number} is in the trash by {command:?}");
             // If a restored copy has replaced a volume, the old volume does not count as given up. Its data may be newer than the copy, so
             // its machine must stay until a user deletes the data.
             if !matches!(command, Command::Volume(VolumeChange::Filled(_))) {

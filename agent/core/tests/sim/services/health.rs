@@ -152,7 +152,7 @@ impl Truth {
         let lately = numbers.range(state.stamp_ms.saturating_sub(PLAN_IS_LATE_MS)..).map(|(_, desired)| *desired);
         let before = numbers.range(..state.stamp_ms.saturating_sub(PLAN_IS_LATE_MS)).next_back().map(|(_, desired)| *desired);
         let desired = lately.chain(before).min().unwrap_or_default();
-        assert!(left >= desired, "violation: an update stops task {}, and {left} of {desired} copies of {} work", number.0, service.name);
+        assert!(left >= desired, "violation: an update stops task {}, and {left} of {desired} replicas of {} work", number.0, service.name);
     }
 }
 

@@ -116,7 +116,7 @@ impl World {
             let writers = self.writers_of(*old);
             assert!(
                 writers.is_empty(),
-                "violation: task {} starts with a copy of volume {old}, to which {writers:?} write",
+                "violation: task {} starts with a backup of volume {old}, to which {writers:?} write",
                 order.number.0
             );
         }
@@ -173,7 +173,7 @@ pub fn play_in(world: &mut World) {
     while world.now < end && !has_gone_on(world) {
         world.run_until(world.now + LOOK_EVERY_MS);
     }
-    assert!(!lasts || has_gone_on(world), "violation: the service did not resume with the copy of volume {old}");
+    assert!(!lasts || has_gone_on(world), "violation: the service did not resume with the backup of volume {old}");
     world.counts.add_many(Count::RestoredByItself, has_gone_on(world).into());
     world.network.heal();
     world.set_clock(holder, 0);

@@ -104,8 +104,8 @@ impl AwsProvider {
         let Some(group) = self.group()? else { return Ok(PortChanges::default()) };
         let changes = PortChanges::new(&group, wanted);
         let rules = |ports: &BTreeSet<OpenPort>| ports.iter().copied().flat_map(for_everybody).collect::<Vec<_>>();
-        self.client.authorize_ingress(&group.id, &rules(&changes.open)).map_err(|e| aws_error("open the ports for visitors", e))?;
-        self.client.revoke_ingress(&group.id, &rules(&changes.close)).map_err(|e| aws_error("close the ports for visitors", e))?;
+        self.client.authorize_ingress(&group.id, &rules(&changes.open)).map_err(|e| aws_error("open the ports for clients", e))?;
+        self.client.revoke_ingress(&group.id, &rules(&changes.close)).map_err(|e| aws_error("close the ports for clients", e))?;
         Ok(changes)
     }
 

@@ -295,7 +295,7 @@ pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&ProcessUs
         }
     }
     for (at, folder) in opened.mounts.iter_mut().filter_map(|open| Some((Path::new(&open.mount.path), open.to_fill.take()?))) {
-        let seen = AttachedMount::new(&folder).map_err(cannot("open a folder of the node"))?;
+        let seen = AttachedMount::new(&folder).map_err(cannot("open a bind mount"))?;
         if fs::read_dir(&*seen).is_ok_and(|mut entries| entries.next().is_none()) && folders::in_image(at).is_some() {
             copy::folder(at, &seen).map_err(cannot(format!("fill {} with the image's files", at.display())))?;
         }

@@ -22,7 +22,7 @@ pub(in crate::spec) fn read(service: &str, fields: &Fields, spec: &mut ServiceSp
     spec.public = fields.read("public", |at, value| public(service, at, value))?.map(Box::new);
     // A service of a Compose file gets the port of its image, as with Traefik.
     if spec.lacks_public_port() && fields.get("compose") != Some(&Value::Bool(true)) {
-        return Err("`public` needs `ports`, like `ports: [8080]`: visitors reach the first port".into());
+        return Err("`public` needs `ports`, like `ports: [8080]`: clients reach the first port".into());
     }
     if spec.public.is_some() && spec.schedule.is_some() {
         return Err("`public` cannot be used together with `schedule`: nothing answers between two runs".into());

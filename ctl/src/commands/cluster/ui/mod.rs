@@ -121,7 +121,7 @@ impl Cluster {
 
 fn newest_copy(volume: &v1::Volume, status: &v1::Status) -> Value {
     let newest = volumes::newest(volume);
-    let damaged = newest.filter(|copies| copies.damaged).map(|_| "its copies are damaged");
+    let damaged = newest.filter(|copies| copies.damaged).map(|_| "its backups are damaged");
     let problem = volumes::problem(volume).or(damaged).map(str::to_owned).or(volumes::doubt(volume));
     let place = newest.map(|copies| volumes::keeper_of(copies, status));
     json!({ "at_ms": newest.map(|copies| copies.at_ms), "place": place, "problem": problem, "off": volume.left_out })

@@ -38,7 +38,11 @@ pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bo
         doubts.push(format!("what {} has written to {} is LOST; `disco stop` keeps it", service.name, service.own_data.join(" and ")));
     }
     doubts.extend(going.iter().map(|volume| {
-        format!("{} is given up: its data is deleted after 7 days{}", volumes::sentence(volume, &status), volumes::fate_of_copies(volume))
+        format!(
+            "{} is in the trash: its data is deleted after 7 days{}",
+            volumes::sentence(volume, &status),
+            volumes::fate_of_copies(volume)
+        )
     }));
     doubts.iter().for_each(|doubt| out.say(doubt));
     if !doubts.is_empty() && !ask(out, yes, &format!("Remove from cluster `{}`?", status.cluster)).await? {
@@ -56,7 +60,7 @@ pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bo
         out.say(format!("removed volume {}; for 7 days, `disco volume restore {}` brings it back", volume.name, volumes::numbered(volume)));
     }
     for volume in staying.into_iter().filter(|volume| !volume.name.starts_with('/')) {
-        let way = if with_volumes { format!("; `disco volume rm {}` gives it up", volume.name) } else { String::new() };
+        let way = if with_volumes { format!("; `disco volume rm {}` puts it into the trash", volume.name) } else { String::new() };
         out.say(format!("volume {} stays on {}{way}", volume.name, volumes::place_of(volume, &status)));
     }
     session.changed(&reply, "the cluster keeps running: `disco up` starts the services again")

@@ -120,7 +120,7 @@ pub fn changes(state: &State, project: &ProjectName, declaration: &Declaration, 
     for name in named.into_iter().filter(|name| before.of(name) != after.of(name)) {
         let is_written = || declaration.services.values().flat_map(ServiceSpec::data).any(|path| path.trim_end_matches('/') == name);
         let options = match name.starts_with('/') && after.of(name).every_ms.is_some() && !is_written() {
-            true => "NO copies, because no service with one task writes to this folder".into(),
+            true => "NO backups, because no service with one task writes to this folder".into(),
             false => after.of(name).to_string(),
         };
         changes.push(PlannedChange::VolumeCopiesChanged { volume: project.short_volume_name(name).into_owned(), options });

@@ -88,17 +88,19 @@ impl<'a> KeptData<'a> {
         let pause = last.map(|last| format!(" (the last pause was {})", duration(last.paused_ms))).unwrap_or_default();
         let (volume, large) = (self.project.short_volume_name(volume), size(COPY_UNASKED_BYTES_MAX));
         let why_not = match prospect {
-            UpdateCopyPlan::Promised => return format!("volume `{volume}` is copied first{pause}"),
-            UpdateCopyPlan::Tried => return format!("volume `{volume}` is copied first{pause}, but the update goes on if that fails"),
+            UpdateCopyPlan::Promised => return format!("volume `{volume}` is backed up first{pause}"),
+            UpdateCopyPlan::Tried => return format!("volume `{volume}` is backed up first{pause}, but the update goes on if that fails"),
             UpdateCopyPlan::First => {
-                return format!("volume `{volume}` is copied first, but the update goes on if that first copy fails or is above {large}");
+                return format!(
+                    "volume `{volume}` is backed up first, but the update goes on if that first backup fails or is above {large}"
+                );
             }
             UpdateCopyPlan::Off => "its `backup` is off",
-            UpdateCopyPlan::NoPlace => "there is no other node or bucket for a copy",
+            UpdateCopyPlan::NoPlace => "there is no other node or bucket for a backup",
             UpdateCopyPlan::NodeAway => "its node or disk is away",
-            UpdateCopyPlan::Large => "a large first copy would take too long",
+            UpdateCopyPlan::Large => "a large first backup would take too long",
         };
-        format!("volume `{volume}` is not copied first: {why_not}")
+        format!("volume `{volume}` is not backed up first: {why_not}")
     }
 
     /// The folders whose files are lost with a removed service, for people.

@@ -40,7 +40,7 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
         ("opens, for nodes and private addresses only,", ranges(private.map(|port| OpenPort { port: port.port, udp: port.udp }))),
         ("is public at", names.collect()),
         ("links to another project's", foreign.map(|(_, target)| project.short_name(target).into_owned()).collect()),
-        ("has its visitors checked by another project's", auths.iter().map(|auth| project.short_name(auth).into_owned()).collect()),
+        ("has its clients checked by another project's", auths.iter().map(|auth| project.short_name(auth).into_owned()).collect()),
         ("is in another project's network", networks.map(|network| project.short_name(network).into_owned()).collect()),
         ("reads the secret", secrets.collect::<BTreeSet<_>>().into_iter().map(|name| format!("`{name}`")).collect()),
     ];

@@ -41,5 +41,5 @@ pub(crate) fn interruptions(state: &State, project: &ProjectName, declaration: &
 }
 
 fn held(spec: &ServiceSpec) -> String {
-    spec.public.as_ref().map(|_| format!("; its visitors wait for up to {}", duration(HOLD_MS))).unwrap_or_default()
+    spec.public.as_ref().map(|_| format!("; its clients wait for up to {}", duration(HOLD_MS))).unwrap_or_default()
 }

@@ -39,10 +39,10 @@ fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String
     let copied = || input.state.repositories_of(volume.number).map(|(_, copies)| copies).filter(|copies| copies.newest.is_some());
     let found_ms = copied().filter_map(|copies| copies.damaged_ms).max()?;
     if copied().max_by_key(|copies| copies.at_ms())?.damaged_ms.is_some() {
-        return Some(format!("the newest copy of volume {name} may be damaged: `disco volume backup {name}` makes a new one"));
+        return Some(format!("the newest backup of volume {name} may be damaged: `disco volume backup {name}` makes a new one"));
     }
     let is_recent = input.stamp_ms() < found_ms.saturating_add(DAMAGE_NOTED_MS);
-    is_recent.then(|| format!("older copies of volume {name} may be damaged: `disco volume copies {name}` shows which"))
+    is_recent.then(|| format!("older backups of volume {name} may be damaged: `disco volume copies {name}` shows which"))
 }
 
 /// Whether the cluster has a second node or a bucket for the volume's copies, even if that node or bucket cannot accept copies now.
@@ -59,7 +59,7 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
             Some(keeper) if state.has_repository_for(volume, &keeper) => last_failure(input, volume),
             Some(_) => Some("the cluster has as many repositories as it can keep; `disco volume forget` deletes old ones"),
             None if state.nodes.values().any(|node| state.takes_tasks(node) && !state.takes_copies(node)) => {
-                Some("no other node is ready, and volunteers and nodes with a `disk` share take no copies")
+                Some("no other node is ready, and volunteers and nodes with a `disk` share take no backups")
             }
             None => Some("no other node is ready"),
         };
@@ -86,7 +86,8 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     let state = input.state;
     let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
     let recent = || copied.iter().filter(|(_, volume, every_ms)| overdue(input, volume, *every_ms).is_none());
-    let failed = recent().filter_map(|(name, volume, _)| Some(format!("volume {name} was not copied: {}", last_failure(input, volume)?)));
+    let failed =
+        recent().filter_map(|(name, volume, _)| Some(format!("volume {name} was not backed up: {}", last_failure(input, volume)?)));
     let damaged = state.volumes().filter_map(|(name, volume)| damage(input, name, volume));
     let paused = copied.iter().filter_map(|(name, volume, every_ms)| long_pause(state, name, volume, *every_ms));
     let mut notes: Vec<String> = failed.chain(damaged).chain(prune::notes(input)).chain(paused).take(NOTES_MAX).collect();
@@ -95,13 +96,13 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         notes.extend((!names.is_empty()).then(|| format!("{before} ({}): {after}", bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX))));
     };
     let alone = alone.iter().map(|(name, ..)| *name).collect();
-    name(alone, "there is no second disk for copies of volumes", "add a node, or name a bucket with `cluster.backups()`");
+    name(alone, "there is no second disk for backups of volumes", "add a node, or name a bucket with `cluster.backups()`");
     let new = recent().filter(|(_, volume, _)| state.copy_for_loss(volume).is_none() && last_failure(input, volume).is_none());
     let new = new.map(|(name, ..)| *name).collect();
-    name(new, "the data of some volumes has no copy yet", "it comes at the usual time, or now with `disco volume backup NAME`");
+    name(new, "the data of some volumes has no backup yet", "it comes at the usual time, or now with `disco volume backup NAME`");
     let (single, shared) = uncopied_folders(state).into_iter().partition(|path| state.volume(path).is_some());
-    name(single, "folders of nodes are not copied", "`cluster.volume(PATH, { backup: true })` copies one, and `false` ends this note");
-    name(shared, "folders that several tasks write to cannot be copied", "`cluster.volume(PATH, { backup: false })` ends this note");
+    name(single, "bind mounts are not backed up", "`cluster.volume(PATH, { backup: true })` backs one up, and `false` ends this note");
+    name(shared, "folders that several tasks write to cannot be backed up", "`cluster.volume(PATH, { backup: false })` ends this note");
     notes
 }
 
@@ -127,5 +128,5 @@ fn long_pause(state: &State, name: &str, volume: &VolumeRecord, every_ms: u64) -
     let (pause, limit) = (duration(facts.paused_ms / 1000 * 1000), duration(how.pause_ms));
     let rarer = if how.every_ms < Some(every_ms) { format!(", so it is made only every {}", rough(every_ms)) } else { String::new() };
     let remedy = if facts.is_cloned { "" } else { "; on XFS or btrfs, the pause does not grow with the data" };
-    Some(format!("a copy of volume {name} pauses its services for about {pause} (`backup.pause` allows {limit}){rarer}{remedy}"))
+    Some(format!("a backup of volume {name} pauses its services for about {pause} (`backup.pause` allows {limit}){rarer}{remedy}"))
 }

@@ -38,6 +38,6 @@ pub(super) fn may_linger(input: &PlanInput, repository: u64) -> bool {
 
 pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     input.observed.prune_failures.iter().filter_map(|(number, why)| {
-        Some(format!("old copies of volume {} cannot be deleted: {why}", input.state.repository(*number)?.volume_name()))
+        Some(format!("old backups of volume {} cannot be deleted: {why}", input.state.repository(*number)?.volume_name()))
     })
 }

@@ -74,7 +74,7 @@ pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = S
         let why = match successors(input, &state.loss(name).ok()?, volume.node).ok()? {
             nodes if nodes[0] != standby.node => "it is away, or cannot run the volume's services",
             _ if !standby.problem.is_empty() => &standby.problem,
-            _ if standby.snapshot.is_none() => "it is still unpacking the copy",
+            _ if standby.snapshot.is_none() => "it is still unpacking the backup",
             _ => return None,
         };
         let node = &state.nodes.get(&standby.node)?.name;

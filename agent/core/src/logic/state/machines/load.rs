@@ -60,7 +60,7 @@ impl State {
         let volume = || self.volumes().find(|(_, volume)| volume.node == node).map(|(name, _)| format!("volume {name}"));
         let copies = || {
             let (_, copies) = self.repositories().find(|(_, copies)| !copies.is_over && copies.node() == Some(node))?;
-            Some(format!("copies of volume {}", copies.volume_name()))
+            Some(format!("backups of volume {}", copies.volume_name()))
         };
         let earlier = || {
             let old = self.given_up_volumes().find(|old| !old.is_over && old.record.node == node)?;

@@ -258,12 +258,12 @@ impl State {
         if declared == Replicas::EveryNode {
             let why = self.reworded(
                 format!("service `{name}` runs on every node, so it cannot be scaled; set `replicas` in cluster.js to a number first"),
-                format!("service `{name}` runs on every node; it has no number of copies"),
+                format!("service `{name}` runs on every node; it has no number of replicas"),
             );
             return CommandOutcome::refused("invalid", why);
         }
         if service.spec().is_external() {
-            return CommandOutcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no copies"));
+            return CommandOutcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no replicas"));
         }
         if replicas > 1
             && !service.spec().shares_volumes_among_tasks()
@@ -453,7 +453,7 @@ impl State {
         for service in services.filter(|s| s.spec().schedule.is_none() && single_of(&s.name).is_none()) {
             let (up, coming) = self.count(&service.name);
             let desired = self.desired(service);
-            let text = || self.reworded(format!("{up} of {desired} copies run"), format!("{up} of {desired} run"));
+            let text = || self.reworded(format!("{up} of {desired} replicas run"), format!("{up} of {desired} run"));
             if service.healthy && service.halt.is_none() && up + coming < desired {
                 changed.push((service.name.clone(), false, text()));
             } else if !service.healthy && up >= desired {

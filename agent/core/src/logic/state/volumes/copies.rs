@@ -63,24 +63,27 @@ impl State {
         let repositories_max = self.capacity().repositories;
         let short = bounded(name, NAME_BYTES_MAX);
         if name.starts_with('/') && !self.allows(kinds::HISTORY) {
-            return CommandOutcome::refused("invalid", format!("{short} is a folder of a node: the cluster copies only volumes"));
+            return CommandOutcome::refused("invalid", format!("{short} is a bind mount: the cluster backs up only volumes"));
         }
         let Some(volume) = self.volume(name).cloned() else {
             return CommandOutcome::because(RefusalReason::NoVolume { volume: short.to_owned() });
         };
         let keeper = match node {
             Some(node) if node == volume.node => {
-                return CommandOutcome::refused("invalid", format!("volume {short} itself is on this node: a copy must be on another one"));
+                return CommandOutcome::refused(
+                    "invalid",
+                    format!("volume {short} itself is on this node: a backup must be on another one"),
+                );
             }
             Some(node) if self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) => RepositoryLocation::Node(node),
             Some(node) => return CommandOutcome::refused("stale", format!("node {node} is not ready")),
             None => match self.keeper_for(name, &volume) {
                 Some(keeper) => keeper,
-                None => return CommandOutcome::refused("no_place", format!("no other node is ready to get a copy of volume {short}")),
+                None => return CommandOutcome::refused("no_place", format!("no other node is ready to get a backup of volume {short}")),
             },
         };
         if !self.has_repository_for(&volume, &keeper) {
-            return CommandOutcome::refused("limit", format!("there are copies in {repositories_max} places, the most a cluster keeps"));
+            return CommandOutcome::refused("limit", format!("there are backups in {repositories_max} places, the most a cluster keeps"));
         }
         let linked = self.copied_with(name);
         let first = linked.first().map_or(volume.number, |(_, first)| first.number);
@@ -227,7 +230,7 @@ impl State {
             self.volume_filled(new);
         }
         if volume.is_some_and(|new| self.standby_by_number(new).is_some() || self.take_another_copy(new)) {
-            let why = format!("a copy is damaged: {why}");
+            let why = format!("a backup is damaged: {why}");
             self.event("volume.not_restored", before.volume_name(), &bounded(&why, EVENT_TEXT_BYTES_MAX));
         } else {
             // If the new volume has got its name, this only records what it lacks.

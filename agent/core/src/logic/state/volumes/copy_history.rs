@@ -135,10 +135,10 @@ impl State {
     pub(super) fn delete_repository(&mut self, number: u64, early: bool) -> CommandOutcome {
         let is_due = |copies: &Repository| self.stamp_ms >= copies.changed_ms.saturating_add(self.kept_ms(&copies.name));
         if self.is_read(number) || self.repository(number).is_some_and(|copies| copies.newest.is_none()) {
-            return CommandOutcome::refused("in_use", "a copy, a restore or a move is using this repository".into());
+            return CommandOutcome::refused("in_use", "a backup, a restore or a move is using this repository".into());
         }
         if !early && !self.left_repositories().any(|(left, copies)| left == number && is_due(copies)) {
-            return CommandOutcome::refused("stale", "these copies must stay for some more time".into());
+            return CommandOutcome::refused("stale", "these backups must stay for some more time".into());
         }
         self.end_repository(number, if early { "a person has asked for it" } else { "the volume was removed, and `keep` is over" });
         CommandOutcome::Done

@@ -24,20 +24,20 @@ impl State {
         at_ms: Option<u64>,
     ) -> CommandOutcome {
         let Some(source) = self.repository(repository).filter(|source| !source.is_over) else {
-            return CommandOutcome::refused("not_found", format!("there are no copies with the number {repository}"));
+            return CommandOutcome::refused("not_found", format!("there are no backups with the number {repository}"));
         };
         let Some(snapshot) = source.snapshot(at_ms) else {
             let why =
-                if at_ms.is_some() { "this volume has no copy of that time" } else { "the first copy of this volume is not ready yet" };
+                if at_ms.is_some() { "this volume has no backup of that time" } else { "the first backup of this volume is not ready yet" };
             return CommandOutcome::refused("not_found", why.into());
         };
         if let Some(keeper) = source.node().filter(|keeper| !self.is_present(*keeper)) {
-            return CommandOutcome::refused("stale", format!("the copy is on {}", self.why_not_there(keeper)));
+            return CommandOutcome::refused("stale", format!("the backup is on {}", self.why_not_there(keeper)));
         }
         let present = self.volume(&name).map_or(0, |volume| volume.number);
         if present != 0 && present != source.volume {
             let name = bounded(&name, NAME_BYTES_MAX);
-            return CommandOutcome::refused("taken", format!("there is another volume {name}; `disco volume rm` gives it up"));
+            return CommandOutcome::refused("taken", format!("there is another volume {name}; `disco volume rm` puts it into the trash"));
         }
         let (now, has_history) = (self.stamp_ms, self.allows(kinds::HISTORY));
         let restored_ms = at_ms.or(source.at_ms()).filter(|_| has_history);

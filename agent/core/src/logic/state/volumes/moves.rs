@@ -63,14 +63,14 @@ impl State {
         let all: Vec<(String, VolumeRecord)> =
             self.used_with(name, from).into_iter().map(|(name, old)| (name.into(), old.clone())).collect();
         if let Some((folder, _)) = all.iter().find(|(name, _)| name.starts_with('/')) {
-            return CommandOutcome::refused("invalid", format!("its services write to {folder}, a folder of the node, which cannot move"));
+            return CommandOutcome::refused("invalid", format!("its services write to {folder}, a bind mount, which cannot move"));
         }
         let (now, is_filled) = (self.stamp_ms, self.filled_mark());
         let volumes = self.volumes.get_or_insert_default();
         if volumes.given_up.len() + all.len() > volumes_max || volumes.repositories.len() + all.len() > repositories_max {
             return CommandOutcome::refused(
                 "limit",
-                "there are too many given-up volumes or copies: `disco volume rm NAME.NUMBER` deletes one".into(),
+                "there are too many backups or volumes in the trash: `disco volume rm NAME.NUMBER` deletes one".into(),
             );
         }
         let mut parts = Vec::new();

@@ -41,17 +41,17 @@ impl State {
         let mut loss = LossRecovery { after_ms: 0, parts: Vec::new() };
         for (name, volume) in self.used_with(name, from) {
             if name.starts_with('/') {
-                return Err(format!("its services write to {name}, a folder of the node"));
+                return Err(format!("its services write to {name}, a bind mount"));
             }
             if self.disk(volume.number).is_some() {
                 return Err(format!("{name} has a disk, which outlives its node"));
             }
             let after_ms = self.backup_of(name).restore_after_ms;
             loss.after_ms = loss.after_ms.max(after_ms.ok_or_else(|| format!("its services also use {name}, which has no `on_loss`"))?);
-            let lacks_copy = || format!("{name} has no copy; `disco volume backup {name}` makes one");
+            let lacks_copy = || format!("{name} has no backup; `disco volume backup {name}` makes one");
             let (repository, _) = self.copy_for_loss(volume).ok_or_else(lacks_copy)?;
             if let Some(keeper) = self.repository(repository).and_then(|copies| copies.node()).filter(|keeper| !self.is_present(*keeper)) {
-                return Err(format!("the newest copy of {name} is on {}", self.why_not_there(keeper)));
+                return Err(format!("the newest backup of {name} is on {}", self.why_not_there(keeper)));
             }
             let is_replaced = self.arriving().any(|(_, source)| source.replaces == volume.number);
             if is_replaced || self.moving().is_some_and(|moving| moving.has(name)) {
@@ -68,7 +68,7 @@ impl State {
             }
         }
         if self.volumes().count().max(self.given_up_volumes().count() + loss.parts.len()) >= volumes_max {
-            return Err("there are too many volumes: `disco volume rm NAME.NUMBER` deletes a given-up one".into());
+            return Err("there are too many volumes: `disco volume rm NAME.NUMBER` deletes one from the trash".into());
         }
         Ok(loss)
     }
@@ -129,7 +129,7 @@ impl State {
             }
             self.replace_by_copy(new.record.number);
             let age = rough(dropped.copy_age_ms);
-            self.event("volume.restored", &new.name, &format!("from a copy that is {age} old; newer data stays on {from}"));
+            self.event("volume.restored", &new.name, &format!("from a backup that is {age} old; newer data stays on {from}"));
         }
         CommandOutcome::Done
     }
@@ -168,7 +168,7 @@ impl State {
                 _ if source.together.iter().any(|other| self.given_up_volume(*other).is_err()) => {
                     "another volume of its services has failed"
                 }
-                _ if self.given_up_volumes().count() >= volumes_max => "there are too many given-up volumes",
+                _ if self.given_up_volumes().count() >= volumes_max => "there are too many volumes in the trash",
                 _ => return None,
             };
             Some((new.clone(), why))

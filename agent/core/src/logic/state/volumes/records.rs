@@ -104,7 +104,7 @@ impl State {
 
     /// Names the data of a node for which `holds_data` is true.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
-        let aside = self.kept_aside_on(node).map(|old| format!("{}.{} (may be newer than its copy)", old.name, old.record.number));
+        let aside = self.kept_aside_on(node).map(|old| format!("{}.{} (may be newer than its backup)", old.name, old.record.number));
         let (mut volumes, mut bytes) = (Vec::new(), 0);
         for text in self.volumes_on(node).map(|name| self.volume_text(name)).chain(aside) {
             // The rest would be cut off, and each text takes a look at all services.
@@ -121,12 +121,12 @@ impl State {
             if let Some(copies) = self.last_data_on(node).next() {
                 let volume = copies.volume_name();
                 return Some(match copies.held {
-                    Some(_) => format!("{name} has the last copy of the data that the volume {volume} has lost"),
-                    None => format!("{name} has copies of the removed volume {volume}, until `disco volume forget {volume}`"),
+                    Some(_) => format!("{name} has the last backup of the data that the volume {volume} has lost"),
+                    None => format!("{name} has backups of the removed volume {volume}, until `disco volume forget {volume}`"),
                 });
             }
             let copied = self.last_copies_on(node).next()?;
-            return Some(format!("{name} has the newest copy of the volume {copied}, whose node is lost"));
+            return Some(format!("{name} has the newest backup of the volume {copied}, whose node is lost"));
         }
         Some(format!("{name} has {are} {}", bounded(&volumes.join(", "), EVENT_TEXT_BYTES_MAX)))
     }
@@ -146,7 +146,9 @@ impl State {
     /// data.
     pub(in crate::logic::state) fn check_data(&self, node: NodeId) -> Result<(), CommandOutcome> {
         match self.keeps_data(node).filter(|_| !self.destroying) {
-            Some(why) => Err(CommandOutcome::refused("has_volumes", format!("{why}; `disco volume rm` gives up a volume and its data"))),
+            Some(why) => {
+                Err(CommandOutcome::refused("has_volumes", format!("{why}; `disco volume rm` puts a volume and its data into the trash")))
+            }
             None => Ok(()),
         }
     }

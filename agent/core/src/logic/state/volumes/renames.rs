@@ -66,7 +66,7 @@ impl State {
         let is_busy = |name: &&str| is_arriving(name) || merges().any(|merge| merge.from == *name || merge.into == *name);
         let by_copy = format!("`disco volume backup {name}` and `disco volume restore {name} --as NAME` make a second volume");
         Some(if name.starts_with('/') {
-            format!("{name} is a folder of a node: {by_copy}")
+            format!("{name} is a bind mount: {by_copy}")
         } else if to == name {
             "it has this name already".into()
         } else if !project.owns(to) {

@@ -105,7 +105,7 @@ impl State {
 
     pub(super) fn delete_copies_for_room(&mut self, node: NodeId) -> CommandOutcome {
         let Some((number, spare)) = self.spare_copies(node) else {
-            return CommandOutcome::refused("stale", "no copy may be deleted".into());
+            return CommandOutcome::refused("stale", "no backup may be deleted".into());
         };
         let name = self.repository(number).map(|copies| copies.volume_name().to_owned()).unwrap_or_default();
         let (node, newest) = (self.nodes.get(&node).map_or("", |node| &node.name), utc(spare[spare.len() - 1].at_ms));

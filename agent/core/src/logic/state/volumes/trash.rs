@@ -81,7 +81,10 @@ impl State {
         // A name that begins with `/` is a folder that belongs to the node. Only its record is removed, and its data is not deleted.
         if !name.starts_with('/') && volumes.given_up.len() >= volumes_max {
             let remedy = "`disco volume rm NAME.NUMBER` deletes the data of one";
-            return Err(CommandOutcome::refused("limit", format!("the data of {volumes_max} given-up volumes is still there: {remedy}")));
+            return Err(CommandOutcome::refused(
+                "limit",
+                format!("the data of {volumes_max} volumes in the trash is still there: {remedy}"),
+            ));
         }
         // In a restored cluster, a volume may still be on a node of the old cluster. Then there is no data to keep.
         if let Some(record) = volumes.by_name.remove(name)
@@ -135,7 +138,7 @@ impl State {
         record.former_names = self.volume(&name).and_then(|present| present.former_names.clone()).or(record.former_names);
         if present.is_some() {
             if !replace {
-                return CommandOutcome::refused("taken", format!("there is another volume {name}, which would be given up"));
+                return CommandOutcome::refused("taken", format!("there is another volume {name}, which would go into the trash"));
             }
             if let Err(refused) = self.give_up_volume(&name) {
                 return refused;

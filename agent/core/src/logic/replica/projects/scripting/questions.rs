@@ -24,7 +24,8 @@ use disco_model::{
 };
 use std::sync::Arc;
 
-const TOO_EARLY: &str = "Compose files and the newest options of services and copies need a finished upgrade: run `disco upgrade --finish`";
+const TOO_EARLY: &str =
+    "Compose files and the newest options of services and backups need a finished upgrade: run `disco upgrade --finish`";
 
 pub(super) struct ScriptQuery {
     pub ticket: RequestTicket,
