@@ -32,5 +32,6 @@ pub use modules::{CALLERS_ENV, ModuleError, is_built_in, read_file, resolve};
 pub use spec::{
     SpecError,
     build::{BuildSpec, BuildValue},
+    options::{SERVICE_OPTIONS, ScalarKind, ServiceOption},
     read_service,
 };

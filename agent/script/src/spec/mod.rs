@@ -15,6 +15,7 @@ mod fields;
 mod health;
 mod logs;
 pub(crate) mod network;
+pub(crate) mod options;
 mod placement;
 mod process;
 mod resources;
@@ -35,11 +36,6 @@ use disco_model::{
     services::{service, service::ServiceSpec},
 };
 
-/// The fields that every service may have. `container::KNOWN` lists the additional fields of services with an image.
-const KNOWN: &[&str] = &[
-    "command", "cwd", "user", "stop", "env", "replicas", "ports", "memory", "cpus", "place", "restart", "health", "update", "after",
-    "links", "external", "schedule", "public", "reserve", "sleep", "logs",
-];
 const REPLACED: &[(&str, &str)] = &[("log_drain", "write `logs: { to: \"https://…\" }`")];
 
 /// A service's declaration is wrong. The text names the service, the field and its allowed values; callers only show it.
@@ -81,7 +77,7 @@ pub(crate) fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
 
 /// The fields of a spec.
 pub(crate) fn options() -> Vec<&'static str> {
-    [KNOWN, container::KNOWN].concat()
+    options::SERVICE_OPTIONS.iter().map(|option| option.name).collect()
 }
 
 /// # Errors

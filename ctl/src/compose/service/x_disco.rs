@@ -5,12 +5,14 @@ use crate::compose::{
     scalar,
     yaml::{Node, TextStyle, Value},
 };
+use disco_script::{
+    SERVICE_OPTIONS,
+    ScalarKind::{self, Text, TextOrSecret, TypedOrSecret},
+};
 use serde_json::{Map as Options, Value as Json, json};
 
-/// The options in which a number is text, too.
-const TEXTS: [&str; 9] = ["command", "before", "entrypoint", "env", "user", "groups", "sysctls", "hostname", "labels"];
-/// The options that can hold secrets.
-const PRIVATE: [&str; 3] = ["command", "env", "files"];
+/// The fields inside options in which a number is text, too.
+const INNER_TEXTS: [&str; 2] = ["before", "labels"];
 
 /// Call this last: it changes what all other fields have set.
 pub fn read(service: &mut Service) -> Result<(), String> {
@@ -46,18 +48,28 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
+fn scalars(name: &str) -> Option<ScalarKind> {
+    SERVICE_OPTIONS.iter().find(|option| option.name == name).map(|option| option.scalars)
+}
+
+fn has_texts(name: &str) -> bool {
+    INNER_TEXTS.contains(&name) || matches!(scalars(name), Some(Text | TextOrSecret))
+}
+
 /// `name` is the path to the value, for the name of a secret.
 fn json_of(service: &Service, node: &Node, option: &str, name: &str, is_text: bool) -> Json {
     let inner = |node: &Node, key: &str| {
-        let is_text = is_text || TEXTS.contains(&option) || option != "files" && TEXTS.contains(&key) || key == "mode" || key == "headers";
+        let is_text = is_text || has_texts(option) || option != "files" && has_texts(key) || key == "mode" || key == "headers";
         json_of(service, node, option, &format!("{name}-{key}"), is_text)
     };
     match &node.value {
         Value::Null => Json::Null,
         Value::List(items) => items.iter().enumerate().map(|(at, item)| inner(item, &at.to_string())).collect(),
         Value::Map(map) => map.0.iter().map(|entry| (entry.name.clone(), inner(&entry.value, &entry.name))).collect(),
-        Value::Text(text) if PRIVATE.contains(&option) && text.is_private() => service.shared.secrets.value(text, service.name, name),
-        Value::Text(text) if is_text || TEXTS.contains(&option) || text.form == TextStyle::Quoted => json!(text.text),
+        Value::Text(text) if matches!(scalars(option), Some(TextOrSecret | TypedOrSecret)) && text.is_private() => {
+            service.shared.secrets.value(text, service.name, name)
+        }
+        Value::Text(text) if is_text || has_texts(option) || text.form == TextStyle::Quoted => json!(text.text),
         Value::Text(text) => scalar::typed(&text.text).unwrap_or_else(|| json!(text.text)),
     }
 }

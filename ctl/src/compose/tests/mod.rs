@@ -11,6 +11,7 @@
 //! the file `attributes` those of the import in cluster.js.
 
 mod hostile;
+mod options;
 mod stacks;
 
 use super::{Stack, read, read_options::ReadOptions, script::one_line};

@@ -1,8 +1,8 @@
 //! Reads the container fields of a service's spec: the image that the service's tasks run, and the container's options.
 
+pub(super) mod container_options;
 pub(crate) mod network;
 pub(super) mod nfs;
-pub(super) mod options;
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::{
     build::BuildSpec,
     fields::{Fields, boolean, cut, inside, integer, map, one_of, plain_path, shown, text, texts},
+    options::SERVICE_OPTIONS,
     resources::size,
 };
 use disco_model::{
@@ -22,48 +23,6 @@ use disco_model::{
         service::{Replicas, ServiceSpec, is_new_name},
     },
 };
-
-/// The fields that only a service with an image may have.
-pub(super) const KNOWN: &[&str] = &[
-    "image",
-    "build",
-    "entrypoint",
-    "files",
-    "volumes",
-    "tmpfs",
-    "shm",
-    "read_only",
-    "hostname",
-    "init",
-    "network",
-    "networks",
-    "dns",
-    "dns_search",
-    "dns_options",
-    "domainname",
-    "mtu",
-    "internal",
-    "capabilities",
-    "privileged",
-    "devices",
-    "pid",
-    "hosts",
-    "pids",
-    "limits",
-    "sysctls",
-    "tty",
-    "stdin_open",
-    "groups",
-    "no_new_privileges",
-    "seccomp",
-    "keys",
-    "post_start",
-    "docker_api",
-    "hairpin",
-    "image_volumes",
-    "volumes_from",
-    "compose",
-];
 
 /// `ALL`, and the names of all capabilities (capabilities(7)).
 const CAPABILITIES: &[&str] = &[
@@ -116,8 +75,8 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
         (Some(_), Some(_)) => return Err("`build` makes the image, so leave out `image`".into()),
         (Some(name), None) | (None, Some(name)) => name,
         (None, None) => {
-            return match KNOWN.iter().find(|field| fields.get(field).is_some()) {
-                Some(field) => Err(format!("`{field}` needs `image`")),
+            return match SERVICE_OPTIONS.iter().find(|option| option.needs_image && fields.get(option.name).is_some()) {
+                Some(option) => Err(format!("`{}` needs `image`", option.name)),
                 None => Ok(()),
             };
         }
@@ -153,7 +112,7 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
         device_paths: (!device_paths.is_empty()).then_some(device_paths),
         ..ContainerOptions::default()
     };
-    options::read(fields, around, &mut container)?;
+    container_options::read(fields, around, &mut container)?;
     check_volumes(&container, spec)?;
     spec.container = Some(Box::new(container));
     Ok(())

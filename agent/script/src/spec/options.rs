@@ -1,0 +1,94 @@
+//! The table of a service's options. A new option begins with a row here.
+//!
+//! The test `every_option_is_complete` of `ctl` then names each other place that lacks it.
+
+use ScalarKind::{Text, TextOrSecret, Typed, TypedOrSecret};
+
+pub struct ServiceOption {
+    pub name: &'static str,
+    pub needs_image: bool,
+    pub scalars: ScalarKind,
+    /// A value that is not the default, as JSON.
+    pub example: &'static str,
+}
+
+/// What the plain values inside an option are. YAML does not say so, and `x-disco` must know it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ScalarKind {
+    /// `1` is a number, and `true` a boolean.
+    Typed,
+    TypedOrSecret,
+    /// `1` is the text "1".
+    Text,
+    TextOrSecret,
+}
+
+pub const SERVICE_OPTIONS: &[ServiceOption] = &[
+    any("command", TextOrSecret, r#"["true"]"#),
+    any("cwd", Typed, r#""/srv""#),
+    any("user", Text, r#""app""#),
+    any("stop", Typed, r#"{ "timeout": "3s" }"#),
+    any("env", TextOrSecret, r#"{ "A": "b" }"#),
+    any("replicas", Typed, "2"),
+    any("ports", Typed, "[80]"),
+    any("memory", Typed, r#""64MiB""#),
+    any("cpus", Typed, "0.5"),
+    any("place", Typed, r#"{ "spread": "zone" }"#),
+    any("restart", Typed, r#""never""#),
+    any("health", Typed, r#"{ "tcp": 80 }"#),
+    any("update", Typed, r#"{ "parallel": 2 }"#),
+    any("after", Typed, r#"{ "db": "healthy" }"#),
+    any("links", Typed, r#"["db"]"#),
+    any("external", Typed, r#""db.example.org:5432""#),
+    any("schedule", Typed, r#""0 3 * * *""#),
+    any("public", Typed, r#""example.org""#),
+    any("reserve", Typed, r#"{ "memory": "64MiB" }"#),
+    any("sleep", Typed, r#""10m""#),
+    any("logs", Typed, r#"{ "to": "https://logs.example.org" }"#),
+    container("image", Typed, r#""other""#),
+    container("build", Typed, r#"".""#),
+    container("entrypoint", Text, r#"["sh"]"#),
+    container("files", TypedOrSecret, r#"{ "/etc/motd": "hello" }"#),
+    container("volumes", Typed, r#"["data:/data"]"#),
+    container("tmpfs", Typed, r#"["/run"]"#),
+    container("shm", Typed, r#""128MiB""#),
+    container("read_only", Typed, "true"),
+    container("hostname", Text, r#""box""#),
+    container("init", Typed, "true"),
+    container("network", Typed, r#""host""#),
+    container("networks", Typed, r#"["back"]"#),
+    container("dns", Typed, r#"["192.0.2.53"]"#),
+    container("dns_search", Typed, r#"["example.org"]"#),
+    container("dns_options", Typed, r#"["ndots:2"]"#),
+    container("domainname", Typed, r#""example.org""#),
+    container("mtu", Typed, "1400"),
+    container("internal", Typed, "true"),
+    container("capabilities", Typed, r#"{ "add": ["NET_ADMIN"] }"#),
+    container("privileged", Typed, "true"),
+    container("devices", Typed, r#"["/dev/fuse"]"#),
+    container("pid", Typed, r#""host""#),
+    container("hosts", Typed, r#"{ "db": "192.0.2.1" }"#),
+    container("pids", Typed, "100"),
+    container("limits", Typed, r#"{ "core": 0 }"#),
+    container("sysctls", Text, r#"{ "net.core.somaxconn": 1024 }"#),
+    container("tty", Typed, "true"),
+    container("stdin_open", Typed, "true"),
+    container("groups", Text, r#"["video"]"#),
+    container("no_new_privileges", Typed, "true"),
+    container("seccomp", Typed, "false"),
+    container("keys", Typed, r#""read""#),
+    container("post_start", Typed, r#"[{ "command": ["true"] }]"#),
+    container("docker_api", Typed, "true"),
+    container("hairpin", Typed, "true"),
+    container("image_volumes", Typed, "false"),
+    container("volumes_from", Typed, r#"["db"]"#),
+    container("compose", Typed, "true"),
+];
+
+const fn any(name: &'static str, scalars: ScalarKind, example: &'static str) -> ServiceOption {
+    ServiceOption { name, needs_image: false, scalars, example }
+}
+
+const fn container(name: &'static str, scalars: ScalarKind, example: &'static str) -> ServiceOption {
+    ServiceOption { needs_image: true, ..any(name, scalars, example) }
+}
