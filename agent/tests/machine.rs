@@ -95,7 +95,8 @@ fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 
 fn run(command: &str) -> String {
     let output = Command::new("sh").args(["-c", command]).stdin(Stdio::null()).output().expect("the machine has a shell");
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command}: {}\n{out}{err}", output.status);
     out.trim_end().to_owned()
 }
@@ -169,7 +170,8 @@ fn an_installed_node() {
     run("mkdir -p /var/lib/disco-runner && mount -t tmpfs -o mode=700 memory /var/lib/disco-runner");
     run("sh /run/setup");
     INSTALLED.declare("{ command: ['sleep', '1000000'] }");
-    let (node, before) = (INSTALLED.pid(), INSTALLED.running());
+    let node = INSTALLED.pid();
+    let before = INSTALLED.running();
     run("systemctl --no-block restart disco");
     until("systemd starts another process", || Some(INSTALLED.pid()).filter(|now| *now != node && *now != 0));
     goes_on(before);
@@ -177,7 +179,8 @@ fn an_installed_node() {
 
 fn a_node_that_hangs() {
     INSTALLED.declare("{ command: ['sleep', '1000002'] }");
-    let (node, before) = (INSTALLED.pid(), INSTALLED.running());
+    let node = INSTALLED.pid();
+    let before = INSTALLED.running();
     run(&format!("kill -STOP {node}"));
     until("systemd replaces the process that hangs", || Some(INSTALLED.pid()).filter(|now| *now != node && *now != 0));
     goes_on(before);
@@ -218,7 +221,8 @@ fn a_share() {
 
 fn a_killed_runner() {
     let runner = || run("systemctl show --property MainPID --value disco-runner");
-    let (killed, before) = (runner(), INSTALLED.running());
+    let killed = runner();
+    let before = INSTALLED.running();
     run(&format!("kill -KILL {killed}"));
     until("systemd starts another runner", || Some(runner()).filter(|now| *now != killed && now != "0"));
     goes_on(before);

@@ -110,9 +110,15 @@ fn parse() -> Result<Command, Box<dyn Error>> {
     let mut parser = lexopt::Parser::from_env();
     let mut bin_dir = None;
     let mut chosen = Vec::new();
-    let (mut only_starts, mut image, mut count) = (false, None, STARTS_COUNT);
-    let (mut json, mut record, mut trend, mut svg) = (false, None, None, None);
-    let (mut puts, mut admin) = (None, None);
+    let mut only_starts = false;
+    let mut image = None;
+    let mut count = STARTS_COUNT;
+    let mut json = false;
+    let mut record = None;
+    let mut trend = None;
+    let mut svg = None;
+    let mut puts = None;
+    let mut admin = None;
     while let Some(arg) = parser.next()? {
         match arg {
             Short('h') | Long("help") => return Ok(Command::Help),

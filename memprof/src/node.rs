@@ -221,7 +221,8 @@ mod tests {
     fn a_child_is_found_with_and_without_the_kernels_lists() {
         let child = Sleeper::start(Path::new("sleep"));
         let own = std::process::id();
-        let (looked, found) = (Children::new().of(own), Children::find().of(own));
+        let looked = Children::new().of(own);
+        let found = Children::find().of(own);
         assert!(looked.contains(&child.0.id()) && found.contains(&child.0.id()), "{looked:?} {found:?}");
     }
 

@@ -38,7 +38,8 @@ pub fn disco(address: &str, identity: &Identity, lasting: Duration) -> Result<Re
             executor.spawn(async move {
                 let mut client = DiscoClient::new(channel);
                 let mut tally = Tally::default();
-                let (who, mut sequence) = (load::new_client(), 0);
+                let who = load::new_client();
+                let mut sequence = 0;
                 while began.elapsed() < lasting {
                     sequence += 1;
                     let op = Op::KvSet(KvSet { key: format!("puts/{}", key(number, sequence)), value: VALUE.to_vec() });

@@ -43,7 +43,8 @@ fn answer(mut stream: &TcpStream) -> io::Result<()> {
         }
         return Ok(());
     }
-    let (mut buffer, mut total) = (vec![0; PIECE], 0);
+    let mut buffer = vec![0; PIECE];
+    let mut total = 0;
     loop {
         match stream.read(&mut buffer)? {
             0 => return stream.write_all(&u64::to_le_bytes(total)),
@@ -60,7 +61,8 @@ pub fn flood(address: &str, lasting: Duration) -> io::Result<u64> {
     let began = Instant::now();
     let send = move |mut stream: TcpStream| {
         stream.write_all(&[COUNT])?;
-        let (buffer, mut sent) = (vec![7; PIECE], 0);
+        let buffer = vec![7; PIECE];
+        let mut sent = 0;
         while began.elapsed() < lasting {
             stream.write_all(&buffer)?;
             sent += buffer.len() as u64;

@@ -150,7 +150,9 @@ pub fn svg(runs: &[Run]) -> String {
         let _ = writeln!(out, r#"<text x="{}" y="{}" font-weight="bold">footprint of a node, MB: {wanted}</text>"#, PLOT.0, top - 16.0);
         for mark in [0.0, 5.0, 10.0] {
             let dash = if mark == 10.0 { "" } else { r#" stroke-dasharray="2 4""# };
-            let (left, right, at) = (PLOT.0, PLOT.1, y(mark));
+            let left = PLOT.0;
+            let right = PLOT.1;
+            let at = y(mark);
             let _ = writeln!(out, r##"<line x1="{left}" x2="{right}" y1="{at:.1}" y2="{at:.1}" stroke="#999"{dash}/>"##);
             let _ = writeln!(out, r#"<text x="{}" y="{:.1}" text-anchor="end">{mark:.0}</text>"#, left - 8.0, at + 4.0);
         }

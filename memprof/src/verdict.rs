@@ -73,7 +73,8 @@ impl Budget {
 
     /// Reports a peak above its budget, and a budget far above `largest`, the highest value measured in this phase.
     pub fn note(&self, phase: &str, largest: u64) -> Option<String> {
-        let (most, budget) = (megabytes(largest), megabytes(self.footprint_max));
+        let most = megabytes(largest);
+        let budget = megabytes(self.footprint_max);
         if self.is_peak && largest > self.footprint_max {
             return Some(format!("{phase} reached {most}, which is above its budget of {budget}"));
         }

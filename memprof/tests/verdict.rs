@@ -52,7 +52,8 @@ fn eleven_megabytes_exceed_the_budget_and_the_message_names_both_figures() {
 
 #[test]
 fn the_measurement_distinguishes_one_megabyte_from_eleven() {
-    let (small, large) = (Program::touching(1_000_000).measured(), Program::touching(11_000_000).measured());
+    let small = Program::touching(1_000_000).measured();
+    let large = Program::touching(11_000_000).measured();
     assert!(verdict(&small).is_empty(), "{:?}", verdict(&small));
     let more = large.anonymous - small.anonymous;
     assert!((9_900_000..=10_100_000).contains(&more), "expected a difference of ten million bytes, but measured {more}");

@@ -198,7 +198,8 @@ mod tests {
     #[test]
     fn each_peer_adds_places() {
         for (memory, peers, expected) in [(FreeMemory::Enough, 0, 64), (FreeMemory::Enough, 249, 562), (FreeMemory::Short, 249, 265)] {
-            let (free_memory, peers) = (CheckFreeMemory(Arc::new(move || memory)), crate::CountPeers(Arc::new(move || peers)));
+            let free_memory = CheckFreeMemory(Arc::new(move || memory));
+            let peers = crate::CountPeers(Arc::new(move || peers));
             let admission = Admission::new(ServerLimits { free_memory, peers, ..ServerLimits::default() });
             let places: Vec<_> = (0..1000).map_while(|caller| admission.accept(None, ConnectionGroup::Caller(caller))).collect();
             assert_eq!(places.len(), expected);

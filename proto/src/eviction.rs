@@ -239,7 +239,8 @@ impl<T> Table<T> {
         }
         let own = loads[&newcomer];
         let may_evict = |(id, connection): (&u64, &Connection<T>)| {
-            let (load, protection) = (loads[&connection.party], connection.protection(now));
+            let load = loads[&connection.party];
+            let protection = connection.protection(now);
             let may_take = match load - own {
                 _ if connection.party == newcomer => protection != Protection::Busy,
                 2.. => true,

@@ -159,7 +159,9 @@ where
         };
         // Both sides send small frames. Waiting to fill packets (Nagle) would only add latency.
         let _ = socket.get_ref().set_nodelay(true);
-        let (spawner, service, limits) = (self.spawner.clone(), self.service.clone(), self.limits.clone());
+        let spawner = self.spawner.clone();
+        let service = self.service.clone();
+        let limits = self.limits.clone();
         let deadline = Instant::now() + limits.handshake_timeout;
         let serving = async move {
             // A future takes as much memory as its largest state. During an attack, most connections never get past this first step.

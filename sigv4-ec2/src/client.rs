@@ -320,7 +320,8 @@ impl Client {
         if self.dry_run {
             return Err(Error::Parameter { action, reason: "EC2 Instance Connect has no dry run".to_owned() });
         }
-        let (endpoint, target) = (&self.shared.instance_connect, format!("AWSEC2InstanceConnectService.{action}"));
+        let endpoint = &self.shared.instance_connect;
+        let target = format!("AWSEC2InstanceConnectService.{action}");
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", &target)];
         let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: body.as_bytes() };
         self.call(endpoint, &message, Idempotency::Idempotent, self.deadline()).map(drop)
@@ -328,7 +329,8 @@ impl Client {
 
     /// Sends a request without arguments to the Elastic Container Registry. The answer is JSON.
     pub(crate) fn ask_ecr(&self, action: &'static str) -> Result<String, Error> {
-        let (endpoint, target) = (&self.shared.ecr, format!("AmazonEC2ContainerRegistry_V20150921.{action}"));
+        let endpoint = &self.shared.ecr;
+        let target = format!("AmazonEC2ContainerRegistry_V20150921.{action}");
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", &target)];
         let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: b"{}" };
         self.call(endpoint, &message, Idempotency::Idempotent, self.deadline())
@@ -396,7 +398,8 @@ impl Client {
         if clock.since_start() >= deadline {
             return Err(Error::TimeLimit { action: message.action, limit: self.time_limit });
         }
-        let (mut clock_set, mut renewed) = (false, false);
+        let mut clock_set = false;
+        let mut renewed = false;
         let mut attempt = 0;
         loop {
             let Failed { error, date } = match self.attempt(endpoint, message) {

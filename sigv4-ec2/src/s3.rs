@@ -145,7 +145,8 @@ impl S3 {
         let body = call.body.map_or(SignableBody::Bytes(&[]), |body| SignableBody::Precomputed(body.sha256.to_owned()));
         // Ceph refuses a Content-Type that the signature does not cover.
         let headers = call.body.map(|body| [("content-md5", body.md5), ("content-type", "application/octet-stream")]);
-        let (headers, credentials) = (headers.as_slice().as_flattened(), self.credentials.credentials()?);
+        let headers = headers.as_slice().as_flattened();
+        let credentials = self.credentials.credentials()?;
         let scope = Scope { region: &self.region, service: "s3", at: SystemTime::now() };
         let signed = sign_body(&Request { method: call.method, url: &call.url, headers, body: &[] }, body, &credentials, &scope, STYLE)?;
         let mut request = ureq::http::Request::builder().method(call.method).uri(&call.url);

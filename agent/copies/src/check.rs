@@ -124,7 +124,8 @@ impl Check<'_, '_> {
                 repository.place.will_process(blob.length.into());
             }
         }
-        let (mut current, mut whole) = (None, None::<SequentialReader>);
+        let mut current = None;
+        let mut whole = None::<SequentialReader>;
         for position in order {
             let (pack, blob) = repository.locate(position as usize)?;
             if current.replace(pack) != Some(pack) {

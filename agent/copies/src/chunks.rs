@@ -98,7 +98,8 @@ impl Chunker {
         let (mask_s, mask_l) = select_masks(average, Normalization::Level1);
         let longest = 2 * average;
         let buffer = &mut self.buffer[..2 * longest];
-        let (mut held, mut is_whole) = (0, true);
+        let mut held = 0;
+        let mut is_whole = true;
         loop {
             while held < buffer.len() && position < end && is_whole {
                 let wanted = (buffer.len() - held).min(usize::try_from(end - position).unwrap_or(usize::MAX));
@@ -156,7 +157,8 @@ mod tests {
             Ok(id)
         };
         let failed = |source| Error::Pause { action: "test", source };
-        let (mut chunker, size) = (Chunker::new(5), file.metadata().expect("a file").len());
+        let mut chunker = Chunker::new(5);
+        let size = file.metadata().expect("a file").len();
         let unread = chunker.fingerprints.compare(file, size, &[], &mut || ()).expect("the file can be read");
         let pieces = chunker.read(file, average, &unread, &mut store, &failed).expect("the file can be read");
         let bytes = |piece: &FilePiece| match piece {

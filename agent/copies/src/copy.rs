@@ -58,7 +58,8 @@ pub fn copy(
     let parent = parent::find(&mut repository, options.parent.as_deref(), &paths)?;
     let origins = tops.iter().map(parent::origin).collect::<Result<Vec<_>, _>>()?;
     let spool = Spool::new(options);
-    let (mut draft, mut since) = (DraftWriter::new(spool)?, Time::default());
+    let mut draft = DraftWriter::new(spool)?;
+    let mut since = Time::default();
     if let Some((_, parent)) = &parent {
         parent::import(&mut repository, &parent.tree, 0, &mut draft)?;
         // Inodes and timestamps of other folders, or from another clock, say nothing about these files.
@@ -66,7 +67,8 @@ pub fn copy(
             since = parent.time;
         }
     }
-    let (packs, chunker) = (Packs::new(spool, secret.key())?, Chunker::new(secret.chunk_seed()));
+    let packs = Packs::new(spool, secret.key())?;
+    let chunker = Chunker::new(secret.chunk_seed());
     let held = HeldChanges::new(spool, tops.iter().map(|top| top.folder.as_fd()))?;
     let mut copy = Copy { repository, packs, chunker, held, options, tops, draft: draft.finish()?, since };
     copy.read_running()?;
@@ -88,7 +90,8 @@ pub fn copy(
     let FileCounts { files, bytes, skipped } = finish.counts;
     drop(finish);
     packs.flush(&mut repository)?;
-    let (hostname, tags) = (options.host.clone(), options.tags.clone());
+    let hostname = options.host.clone();
+    let tags = options.tags.clone();
     let snapshot = SnapshotFile { time: since, parent: parent.map(|(id, _)| id), tree, paths, hostname, tags, origins };
     let snapshot = packs.write(repository.place, "snapshots", &snapshot)?.to_string();
     Ok(CopySummary { snapshot, files, bytes, new_bytes: packs.new_bytes, skipped, paused, is_cloned })
@@ -121,7 +124,8 @@ impl<'a> Copy<'a> {
     /// pause, or after `PASSES_MAX` passes.
     fn read_running(&mut self) -> Result<(), Error> {
         for pass in 1..=PASSES_MAX {
-            let (begin, started) = (now(), Instant::now());
+            let begin = now();
+            let started = Instant::now();
             // Flush all memory-mapped pages to the disk, so that later writes are noticed. A write to a mapped page updates the file's
             // timestamps only if the page was clean.
             self.flush()?;
@@ -160,7 +164,9 @@ impl<'a> Copy<'a> {
         let Copy { repository, packs, chunker, held, options, tops, draft: old, since } = self;
         let mut new = DraftWriter::new(Spool::new(options))?;
         for top in tops {
-            let (skip, since, pause) = (&options.skip, *since, pause.as_deref_mut());
+            let skip = &options.skip;
+            let since = *since;
+            let pause = pause.as_deref_mut();
             Walk { repository, packs, chunker, held, skip, old, new: &mut new, since, is_first, pause, top, path: Vec::new() }.run()?;
         }
         Ok(new)

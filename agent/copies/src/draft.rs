@@ -138,7 +138,8 @@ impl Draft<'_> {
             return Ok(None);
         }
         let [kind, mode, uid, gid, inode, device, links, size] = self.numbers()?;
-        let (kind, [mode, uid, gid]) = (KINDS[kind as usize], [mode, uid, gid].map(|number| number as u32));
+        let kind = KINDS[kind as usize];
+        let [mode, uid, gid] = [mode, uid, gid].map(|number| number as u32);
         let [mtime, ctime] = [self.array()?, self.array()?].map(i128::from_le_bytes);
         let about = FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, size };
         let [depth, average, is_cloned, pieces] = self.numbers()?.map(|number| number as usize);

@@ -37,7 +37,8 @@ impl SnapshotFinisher<'_, '_> {
         let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
         let mut tree = TreeBuilder::new();
         while let Some(entry) = self.draft.next(depth)? {
-            let (mut node, path) = (node(&entry), path.join(OsStr::from_bytes(&entry.name)));
+            let mut node = node(&entry);
+            let path = path.join(OsStr::from_bytes(&entry.name));
             match node.kind {
                 NodeKind::Dir => node.subtree = Some(self.tree(depth + 1, &path)?),
                 NodeKind::File => self.content(entry, &mut node, &path)?,

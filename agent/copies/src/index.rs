@@ -142,7 +142,8 @@ mod tests {
 
     #[test]
     fn more_than_a_million_chunks_are_found_again() {
-        let (mut index, id) = (Index::default(), |number: u32| Id(sha256(&number.to_le_bytes())));
+        let mut index = Index::default();
+        let id = |number: u32| Id(sha256(&number.to_le_bytes()));
         (0..1_050_000).for_each(|number| index.add(&id(number)));
         assert!(index.len() == 1_050_000 && index.sorted.is_sorted_by(|one, next| one.half < next.half));
         assert!((0..1_100_000).step_by(97).all(|number| index.has(&id(number)) == (number < 1_050_000)));

@@ -54,7 +54,9 @@ struct Pack {
 impl<'a> Packs<'a> {
     pub(crate) fn new(spool: Spool<'a>, key: Key) -> Result<Packs<'a>, Error> {
         let compressor = Compressor::new(1).map_err(|error| spool.failed(error))?;
-        let (buffer, open, waiting) = (Vec::new(), [None, None], Vec::new());
+        let buffer = Vec::new();
+        let open = [None, None];
+        let waiting = Vec::new();
         Ok(Packs { spool, key, compressor, buffer, open, waiting, unlisted: IndexFile::default(), new_bytes: 0 })
     }
 

@@ -57,7 +57,8 @@ impl Fingerprints {
     /// Describes the first `size` bytes of a file. The chunks of `old` that are still in their places are kept. The rest is zeros or
     /// unread. Calls `tick` for each piece that it compares.
     pub(crate) fn compare(&self, file: &File, size: u64, old: &[FilePiece], tick: &mut dyn FnMut()) -> io::Result<Vec<FilePiece>> {
-        let (mut pieces, mut buffer) = (Vec::new(), Vec::new());
+        let mut pieces = Vec::new();
+        let mut buffer = Vec::new();
         let (mut described, mut end) = (0, 0);
         for (number, piece) in old.iter().enumerate() {
             let start = end;

@@ -58,7 +58,8 @@ fn forget(repository: &mut Repository<'_>, expired: ExpiredSnapshots<'_>) -> Res
     let find = |digits: &str| snapshots.iter().position(|(id, _)| id.to_string().starts_with(digits));
     let needed = |digits: &str| find(digits).ok_or_else(|| damaged(&format!("snapshots/{digits}"), "it is missing"));
     let kept = expired.kept.iter().map(|digits| needed(digits)).collect::<Result<Vec<_>, _>>()?;
-    let (held, up_to) = (expired.held.map(needed).transpose()?, expired.up_to.and_then(find));
+    let held = expired.held.map(needed).transpose()?;
+    let up_to = expired.up_to.and_then(find);
     let mut trees = Vec::new();
     // The oldest goes first, so that `up_to` is still there if this is interrupted.
     for (at, (id, SnapshotFile { tree, .. })) in snapshots.iter().enumerate() {
@@ -155,7 +156,9 @@ impl PrunePass<'_> {
         let name = format!("index/{id}");
         let file: IndexFile = self.repository.file(&name)?;
         let mut new = Packs::new(Spool::in_memory(), secret.key())?;
-        let (mut kept, mut dropped, mut budget) = (Vec::new(), Vec::new(), self.budget);
+        let mut kept = Vec::new();
+        let mut dropped = Vec::new();
+        let mut budget = self.budget;
         for pack in file.packs {
             let used = self.used_in(&pack)?;
             let bytes: u64 = pack.blobs.iter().map(|blob| u64::from(blob.length)).sum();

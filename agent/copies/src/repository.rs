@@ -62,7 +62,8 @@ impl<'a> Repository<'a> {
 
     /// `skips_damage`: leave out the index files that are damaged. Their blobs then count as missing.
     pub(crate) fn load_index(&mut self, skips_damage: bool) -> Result<(), Error> {
-        let (mut files, mut superseded) = (self.list("index")?, BTreeSet::new());
+        let mut files = self.list("index")?;
+        let mut superseded = BTreeSet::new();
         // A merged file is longer than each of the files that it supersedes.
         files.sort_unstable_by_key(|(id, length)| (Reverse(*length), *id));
         for (id, length) in files {
@@ -227,7 +228,8 @@ impl<'a> Repository<'a> {
     }
 
     fn parts(&mut self, name: &str, blob: &Blob) -> Result<Vec<u8>, Error> {
-        let (mut bytes, end) = (Vec::new(), u64::from(blob.offset) + u64::from(blob.length));
+        let mut bytes = Vec::new();
+        let end = u64::from(blob.offset) + u64::from(blob.length);
         for from in (blob.offset.into()..end).step_by(PART_BYTES as usize) {
             let length = PART_BYTES.min(end - from);
             let part = self.place.get(name, from, length).map_err(read_error(name))?;
@@ -243,7 +245,8 @@ impl<'a> Repository<'a> {
     /// next, because each request takes time.
     fn window(&mut self, pack: Id, name: &str, blob: &Blob, kind: BlobKind) -> Result<Vec<u8>, Error> {
         let window = &mut self.windows[usize::from(kind == BlobKind::Tree)];
-        let (start, end) = (u64::from(blob.offset), u64::from(blob.offset) + u64::from(blob.length));
+        let start = u64::from(blob.offset);
+        let end = u64::from(blob.offset) + u64::from(blob.length);
         let last_end = window.as_ref().filter(|last| last.pack == pack).map(|last| last.from + last.bytes.len() as u64);
         let is_there = window.as_ref().is_some_and(|last| last.from <= start) && last_end.is_some_and(|last| end <= last);
         if !is_there {

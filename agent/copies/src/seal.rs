@@ -40,7 +40,8 @@ impl RepositorySecret {
     }
 
     pub(crate) fn key(&self) -> Key {
-        let (encrypt, mac) = (self.derive("encryption"), self.derive("authentication"));
+        let encrypt = self.derive("encryption");
+        let mac = self.derive("authentication");
         Key::new(&encrypt, &mac)
     }
 

@@ -13,7 +13,9 @@ pub(crate) fn is_skipped(patterns: &[String], path: &[u8]) -> bool {
 fn matches(pattern: &[u8], text: &[u8]) -> bool {
     // `star` says where to resume after a mismatch: the position after the last `*` in the pattern, and the first position in the text that
     // this `*` has not matched yet.
-    let (mut star, mut p, mut t) = (None, 0, 0);
+    let mut star = None;
+    let mut p = 0;
+    let mut t = 0;
     while t < text.len() {
         match pattern.get(p) {
             Some(b'*') => {

@@ -58,7 +58,8 @@ pub(crate) struct SourceFolder<'a> {
 
 impl Walk<'_, '_> {
     pub(crate) fn run(mut self) -> Result<(), Error> {
-        let (name, folder) = (self.top.name.as_bytes(), self.top.folder.as_fd());
+        let name = self.top.name.as_bytes();
+        let folder = self.top.folder.as_fd();
         let old = self.old.find(0, name)?;
         self.folder(folder, 0, name.to_vec(), old)
     }
@@ -198,7 +199,8 @@ impl SourceFolder<'_> {
 
 /// The names in a folder: all their bytes in a row, and where each name is, sorted by name.
 fn names(folder: BorrowedFd<'_>) -> Result<(Vec<u8>, Vec<Range<usize>>), Errno> {
-    let (mut letters, mut names) = (Vec::new(), Vec::new());
+    let mut letters = Vec::new();
+    let mut names = Vec::new();
     let mut read = || {
         for entry in Dir::read_from(folder)? {
             let entry = entry?;

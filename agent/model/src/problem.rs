@@ -286,7 +286,8 @@ impl fmt::Display for Problem {
                 )
             }
             NodeClockWrong { node, ahead_ms } => {
-                let (wrong, direction) = (rough(ahead_ms.unsigned_abs()), if *ahead_ms > 0 { "ahead" } else { "behind" });
+                let wrong = rough(ahead_ms.unsigned_abs());
+                let direction = if *ahead_ms > 0 { "ahead" } else { "behind" };
                 write!(f, "the clock of node {node} is {wrong} {direction}: correct it, or let the machine use a time server")
             }
             NodeDiskFull { node, free, disk: Some(volume) } if !volume.starts_with('/') => {
@@ -297,7 +298,8 @@ impl fmt::Display for Problem {
                 )
             }
             NodeDiskFull { node, free, disk } => {
-                let (with, free) = (disk.as_ref().map(|path| format!(" with {path}")).unwrap_or_default(), size(*free));
+                let with = disk.as_ref().map(|path| format!(" with {path}")).unwrap_or_default();
+                let free = size(*free);
                 write!(f, "the disk of node {node}{with} is almost full ({free} free): `disco node df {node}` shows what takes the space")
             }
             NodeInodesFull { node, disk } => {
@@ -312,7 +314,8 @@ impl fmt::Display for Problem {
             }
             NodePortClosed { node, why } => write!(f, "node {node} {why}: free the port there, and the node opens it by itself"),
             PortInUse { node, service, port, udp, only_ipv6, holder, has_task } => {
-                let (udp, family) = (if *udp { "/udp" } else { "" }, if *only_ipv6 { " for IPv6" } else { "" });
+                let udp = if *udp { "/udp" } else { "" };
+                let family = if *only_ipv6 { " for IPv6" } else { "" };
                 let or_host = if *has_task { "" } else { "; `mode: \"host\"` opens it only on the service's nodes" };
                 write!(
                     f,

@@ -36,7 +36,8 @@ impl ManualPage {
 
 /// What stands between backticks becomes bold.
 fn escaped(text: &str) -> String {
-    let (mut roff, mut is_bold) = (String::new(), false);
+    let mut roff = String::new();
+    let mut is_bold = false;
     for letter in text.chars() {
         match letter {
             '`' => {

@@ -27,7 +27,8 @@ pub async fn pass_on(
     senders_max: usize,
     executor: &LocalExecutor<'static>,
 ) {
-    let (senders, mut buffer) = (Senders::default(), Vec::new());
+    let senders = Senders::default();
+    let mut buffer = Vec::new();
     loop {
         // Many ports never get a datagram.
         if buffer.is_empty() && socket.readable().await.is_ok() {

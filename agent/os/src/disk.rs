@@ -17,7 +17,8 @@ use std::{
 /// # Errors
 /// The folder does not exist, or is out of this process's reach.
 pub fn test(disk: NodeDisk, folder: &Path, file: Option<&Path>) -> io::Result<DiskState> {
-    let (device, about) = (fs::metadata(folder)?.dev(), rustix::fs::statvfs(folder)?);
+    let device = fs::metadata(folder)?.dev();
+    let about = rustix::fs::statvfs(folder)?;
     let percent = |all: u64, unused: u64, free: u64| {
         let used = u128::from(all.saturating_sub(unused));
         (used * 100 / (used + u128::from(free)).max(1)) as u8
@@ -64,7 +65,8 @@ pub fn usage(kind: &str, name: String, top: &Path) -> DiskUse {
 fn count(top: &Path) -> (u64, u64) {
     let Ok(first) = fs::symlink_metadata(top) else { return (0, 0) };
     let mut files = 0;
-    let (mut bytes, mut folders) = (first.blocks() * 512, Vec::from_iter(first.is_dir().then(|| top.to_owned())));
+    let mut bytes = first.blocks() * 512;
+    let mut folders = Vec::from_iter(first.is_dir().then(|| top.to_owned()));
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             files += 1;

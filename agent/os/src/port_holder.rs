@@ -34,7 +34,8 @@ impl Socket {
     }
 
     pub fn overlaps(&self, other: SocketAddr) -> bool {
-        let (own, ip) = (self.address.ip(), other.ip());
+        let own = self.address.ip();
+        let ip = other.ip();
         self.address.port() == other.port() && (own.is_unspecified() || ip.is_unspecified() || own == ip)
     }
 }
@@ -75,7 +76,8 @@ impl PortHolder {
             // It may have closed the socket meanwhile.
             return sockets(udp).any(|socket| socket.inode == inode).then_some(PortHolder::Unknown);
         };
-        let (name, words) = (fs::read_to_string(format!("/proc/{pid}/comm")).ok()?, fs::read(format!("/proc/{pid}/cmdline")).ok()?);
+        let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
+        let words = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let is_disco = name.trim() == "disco-relay" || words.split(|byte| *byte == 0).next().is_some_and(|word| word.ends_with(b"discod"));
         Some(if is_disco { PortHolder::Disco(pid) } else { PortHolder::Other(pid, name.trim().into()) })
     }

@@ -46,8 +46,10 @@ pub fn answer_of(path: &Path, arguments: &[&str]) -> io::Result<String> {
     }
     let status = child.wait()?;
     // We read both outputs only after the program has ended. They are short, so the pipes can hold them.
-    let (out, err) = (child.stdout.take().expect("the stream is a pipe"), child.stderr.take().expect("the stream is a pipe"));
-    let (mut said, mut errors) = (String::new(), String::new());
+    let out = child.stdout.take().expect("the stream is a pipe");
+    let err = child.stderr.take().expect("the stream is a pipe");
+    let mut said = String::new();
+    let mut errors = String::new();
     out.take(ANSWER_BYTES_MAX).read_to_string(&mut said)?;
     if status.success() {
         return Ok(said);

@@ -135,7 +135,8 @@ fn look_up(wanted: &str, users: &str, groups: &str) -> Option<User> {
     let fields = fields.into_iter().find(|user| user.len() >= 7 && (user[0] == wanted || user[2] == wanted))?;
     let gid = fields[3].parse().ok()?;
     // name:password:gid:members (group(5))
-    let (mut belongs, mut names) = (vec![gid], Vec::new());
+    let mut belongs = vec![gid];
+    let mut names = Vec::new();
     for group in groups.lines().map(|line| line.split(':').collect::<Vec<_>>()).filter(|group| group.len() >= 4) {
         let Ok(number) = group[2].parse() else { continue };
         if number == gid || group[3].split(',').any(|member| member == fields[0]) {

@@ -92,7 +92,8 @@ impl IdRanges {
     /// # Errors
     /// The user has too few ids, or a program is missing. The message names a command that fixes the problem.
     pub fn find() -> Result<IdRanges, IdsError> {
-        let (uid, gid) = (syscall::effective_uid(), rustix::process::getegid().as_raw());
+        let uid = syscall::effective_uid();
+        let gid = rustix::process::getegid().as_raw();
         let name = user::find(&uid.to_string()).map(|user| user.name).or_else(|_| env::var("USER")).unwrap_or_else(|_| uid.to_string());
         let table = |kind: Kind, own| {
             let ranges = kind.ranges(&name, uid)?;
@@ -148,7 +149,9 @@ fn ranges_of(text: &str, name: &str, uid: u32) -> Vec<Range> {
 fn lines(text: &str) -> impl Iterator<Item = (&str, Range)> {
     text.lines().filter_map(|line| {
         let mut parts = line.trim().split(':');
-        let (user, first, count) = (parts.next()?, parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let user = parts.next()?;
+        let first = parts.next()?.parse().ok()?;
+        let count = parts.next()?.parse().ok()?;
         Some((user, Range { first, count }))
     })
 }

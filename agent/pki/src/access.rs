@@ -214,7 +214,8 @@ mod tests {
         trust.install(&shown, &secret, authority.certificate()).expect("the key belongs to the certificate");
         let verifier = CallerVerifier::new(CLUSTER, trust, 1000);
         let admin = caller(Some(authority.sign_admin(&key, wall_ms()).expect("32 bytes")), None);
-        let (listed, other) = (PublicKey(key.clone()), PublicKey(vec![7; 32]));
+        let listed = PublicKey(key.clone());
+        let other = PublicKey(vec![7; 32]);
         let none = Vec::new;
         for (keys, revoked, unlisted, expected) in [
             (vec![other.clone(), listed], none(), false, Ok(())),
@@ -232,7 +233,8 @@ mod tests {
 
     #[test]
     fn an_administrator_of_a_dropped_ca_is_refused_on_an_open_connection() {
-        let (old, new) = (Authority::create(CLUSTER, wall_ms()), Authority::create(CLUSTER, wall_ms()));
+        let old = Authority::create(CLUSTER, wall_ms());
+        let new = Authority::create(CLUSTER, wall_ms());
         let secret = new_key();
         let key = public_key(&secret).expect("a valid key");
         let by = |authority: &Authority| authority.sign_node(NodeId(9), &key, 1).expect("32 bytes");
@@ -242,7 +244,8 @@ mod tests {
         trust.install_all(&[by(&old), by(&new)], &secret, both).expect("the key belongs to both certificates");
         let verifier = CallerVerifier::new(CLUSTER, Arc::clone(&trust), 1000);
         let admin = |authority: &Authority| caller(Some(authority.sign_admin(&key, wall_ms()).expect("32 bytes")), None);
-        let (yesterdays, todays) = (admin(&old), admin(&new));
+        let yesterdays = admin(&old);
+        let todays = admin(&new);
         for _ in 0..2 {
             assert_eq!([&yesterdays, &todays].map(|admin| verifier.check(admin).is_ok()), [true; 2]);
         }

@@ -45,7 +45,8 @@ pub struct Key {
 impl Key {
     /// Creates a key for this passphrase. `work` is scrypt's work factor (see [`WORK`]), from 1 to 20.
     pub fn new(passphrase: &[u8], work: u8) -> Key {
-        let (file_key, salt) = (random_bytes::<16>(), random_bytes::<16>());
+        let file_key = random_bytes::<16>();
+        let salt = random_bytes::<16>();
         let wrapped = encrypt(&wrapping_key(passphrase, &salt, work), [0; 12], &file_key);
         let signed = format!("{FIRST_LINE}-> scrypt {} {work}\n{}\n---", BASE64.encode(salt), BASE64.encode(wrapped));
         let mac = hmac::sign(&header_key(&file_key), signed.as_bytes());
@@ -78,7 +79,8 @@ impl Key {
     /// Encrypts `content` and returns the whole file, including the header.
     pub fn seal(&self, content: &[u8]) -> Vec<u8> {
         let nonce = random_bytes::<16>();
-        let (key, count) = (self.content_key(&nonce), content.len().div_ceil(CHUNK_BYTES).max(1));
+        let key = self.content_key(&nonce);
+        let count = content.len().div_ceil(CHUNK_BYTES).max(1);
         let mut file = Vec::with_capacity(self.header.len() + nonce.len() + content.len() + count * TAG_BYTES);
         file.extend(self.header.iter().chain(&nonce));
         for number in 0..count {
@@ -95,8 +97,10 @@ impl Key {
     pub fn open(&self, file: &[u8]) -> Result<Vec<u8>, AgeError> {
         let rest = file.strip_prefix(&self.header[..]).ok_or(AgeError::Passphrase)?;
         let (nonce, chunks) = rest.split_first_chunk().filter(|(_, chunks)| !chunks.is_empty()).ok_or(AgeError::Damaged)?;
-        let (key, chunks) = (self.content_key(nonce), chunks.chunks(CHUNK_BYTES + TAG_BYTES));
-        let (count, mut content) = (chunks.len(), Vec::new());
+        let key = self.content_key(nonce);
+        let chunks = chunks.chunks(CHUNK_BYTES + TAG_BYTES);
+        let count = chunks.len();
+        let mut content = Vec::new();
         for (number, chunk) in chunks.enumerate() {
             content.extend(decrypt(&key, chunk_nonce(number, count), chunk).ok_or(AgeError::Damaged)?);
         }
@@ -124,7 +128,9 @@ impl Header {
     fn read(file: &[u8]) -> Option<Header> {
         let lines = file.strip_prefix(FIRST_LINE.as_bytes())?.split_inclusive(|byte| *byte == b'\n');
         let mut lines = lines.map(|line| str::from_utf8(line).ok()?.strip_suffix('\n'));
-        let (recipient, wrapped, last) = (lines.next()??, lines.next()??, lines.next()??);
+        let recipient = lines.next()??;
+        let wrapped = lines.next()??;
+        let last = lines.next()??;
         let (salt, work) = recipient.strip_prefix("-> scrypt ")?.split_once(' ')?;
         let before_last = FIRST_LINE.len() + recipient.len() + wrapped.len() + 2;
         Some(Header {
@@ -139,7 +145,8 @@ impl Header {
 }
 
 fn wrapping_key(passphrase: &[u8], salt: &[u8], work: u8) -> LessSafeKey {
-    let (salt, mut key) = ([b"age-encryption.org/v1/scrypt", salt].concat(), [0; 32]);
+    let salt = [b"age-encryption.org/v1/scrypt", salt].concat();
+    let mut key = [0; 32];
     let params = scrypt::Params::new(work, 8, 1).expect("`work` is at most 20");
     scrypt::scrypt(passphrase, &salt, &params, &mut key).expect("scrypt makes keys of 32 bytes");
     LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("ChaCha20 has keys of 32 bytes"))
@@ -184,7 +191,8 @@ mod tests {
         let key = Key::from_bytes(&Key::new(b"right", 2).to_bytes()).expect("a stored key should parse");
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES] {
             let content = vec![7; length];
-            let (file, other) = (key.seal(&content), key.seal(&content));
+            let file = key.seal(&content);
+            let other = key.seal(&content);
             assert_ne!(file[file.len() - TAG_BYTES..], other[other.len() - TAG_BYTES..]);
             assert_eq!((open(&file, "right"), open(&file, "wrong")), (Ok(content), Err(AgeError::Passphrase)), "{length}");
         }

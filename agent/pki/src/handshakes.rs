@@ -152,7 +152,9 @@ fn only_nodes_and_administrators_of_the_cluster_can_connect() {
 fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_manager() {
     let now = wall_ms();
     let ours = Authority::create(CLUSTER, now);
-    let (caller, boss, worker) = (node(&ours, 7, now), manager(&ours, 1, now), node(&ours, 2, now));
+    let caller = node(&ours, 7, now);
+    let boss = manager(&ours, 1, now);
+    let worker = node(&ours, 2, now);
     let listed = |ids: &[u64]| ExpectedServer::Listed(KnownManagers::new(ids.iter().copied().map(NodeId).collect()));
     let no_manager = Err("client: node 0000000000000002 does not prove that it is a manager");
     let table = [
@@ -211,7 +213,8 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
 fn a_server_with_our_ca_but_a_foreign_certificate_is_refused() {
     // A man in the middle presents our CA's certificate, but its own certificate is signed by a different CA.
     let now = wall_ms();
-    let (ours, forged) = (Authority::create(CLUSTER, now), Authority::create(CLUSTER, now));
+    let ours = Authority::create(CLUSTER, now);
+    let forged = Authority::create(CLUSTER, now);
     let key = new_key();
     let leaf = forged.sign_node(NodeId(1), &public_key(&key).expect("a valid key"), now).expect("32 bytes");
     let chain = [leaf, ours.certificate().to_vec()].map(CertificateDer::from).to_vec();
@@ -226,8 +229,10 @@ fn a_server_with_our_ca_but_a_foreign_certificate_is_refused() {
 fn a_renewed_certificate_is_shown_through_the_same_settings() {
     let now = wall_ms();
     let authority = Authority::create(CLUSTER, now);
-    let (server, client) = (node(&authority, 1, now), node(&authority, 2, now - CERTIFICATE_TTL_MS * 3 / 4));
-    let (server_tls, client_tls) = (server.server_tls(), client.client_tls(ExpectedServer::Node(NodeId(1))));
+    let server = node(&authority, 1, now);
+    let client = node(&authority, 2, now - CERTIFICATE_TTL_MS * 3 / 4);
+    let server_tls = server.server_tls();
+    let client_tls = client.client_tls(ExpectedServer::Node(NodeId(1)));
     let before = handshake(Arc::clone(&client_tls), Arc::clone(&server_tls))
         .expect("the handshake succeeds")
         .expect("the caller shows a certificate");
@@ -252,7 +257,8 @@ fn keyring(authority: &Authority) -> Keyring {
 #[test]
 fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
     let now = wall_ms();
-    let (old, new) = (Authority::create(CLUSTER, now), Authority::create(CLUSTER, now));
+    let old = Authority::create(CLUSTER, now);
+    let new = Authority::create(CLUSTER, now);
     let trusted = |authorities: &[&Authority]| authorities.iter().map(|a| CaCertificate(a.certificate().to_vec())).collect();
     let list_of = |authorities: &[&Authority], certify, version| TrustedCas {
         trusted: trusted(authorities),
@@ -262,7 +268,9 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
         admins: None,
     };
     let gets_through = |from: &Arc<TlsTrust>, to: &Arc<TlsTrust>| handshake(from.client_tls(itself(to)), to.server_tls()).is_ok();
-    let (manager, peer, behind) = (node(&old, 1, now), node(&old, 2, now), node(&old, 3, now));
+    let manager = node(&old, 1, now);
+    let peer = node(&old, 2, now);
+    let behind = node(&old, 3, now);
     let mut keys = keyring(&old);
     keys.next = Some(NextCaKeys { ca: new.certificate().to_vec(), ca_key: new.key(), join_key: vec![1; 32], term: 1 });
 
@@ -316,7 +324,8 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
     let own = manager.identity().expect("a certificate is installed");
     let late = old.sign_node(NodeId(1), &own.public_key, now).expect("32 bytes");
     assert!(matches!(manager.install_renewed(&late), Err(PkiError::NotSigned(_))));
-    let (key, known) = (new_key(), list_of(&[&new], false, 4));
+    let key = new_key();
+    let known = list_of(&[&new], false, 4);
     let of = |ca: &Authority| ca.sign_node(NodeId(9), &public_key(&key).expect("a valid key"), now).expect("32 bytes");
     let restarted = TlsTrust::new();
     restarted.install_all(&[of(&old), of(&new)], &key, known.clone()).expect("one of the certificates is valid");
@@ -336,7 +345,8 @@ fn an_admission_gives_the_same_bytes_from_every_manager() {
         ca: authority.certificate().to_vec(),
         managers: Vec::new(),
     };
-    let (one, two) = (node(&authority, 1, wall_ms()), node(&authority, 2, wall_ms()));
+    let one = node(&authority, 1, wall_ms());
+    let two = node(&authority, 2, wall_ms());
     assert_eq!(one.certify(&admission), Err(PkiError::NoKeyring));
     for manager in [&one, &two] {
         manager.set_keyring(Some(&keyring(&authority))).expect("the keys belong to the certificate");
@@ -355,7 +365,8 @@ fn an_admission_gives_the_same_bytes_from_every_manager() {
 #[test]
 fn files_that_do_not_belong_together_are_refused_and_change_nothing() {
     let now = wall_ms();
-    let (ours, theirs) = (Authority::create(CLUSTER, now), Authority::create(ClusterId(0xc2), now));
+    let ours = Authority::create(CLUSTER, now);
+    let theirs = Authority::create(ClusterId(0xc2), now);
     let key = new_key();
     let certificate = ours.sign_node(NodeId(1), &public_key(&key).expect("a valid key"), now).expect("32 bytes");
     let trust = TlsTrust::new();

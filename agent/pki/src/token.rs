@@ -116,7 +116,9 @@ impl FromStr for FetchToken {
     fn from_str(text: &str) -> Result<FetchToken, BadToken> {
         let mut parts = text.strip_prefix("DISCOFETCH1-").ok_or(BadToken)?.splitn(3, '-');
         let mut next = || parts.next().ok_or(BadToken);
-        let (launch, key, signature) = (next()?, bytes::<32>(next()?)?, bytes::<64>(next()?)?);
+        let launch = next()?;
+        let key = bytes::<32>(next()?)?;
+        let signature = bytes::<64>(next()?)?;
         let shown = PresentedToken { key: TokenKey(key.to_vec()), launch: launch.to_owned(), sent: false };
         Ok(FetchToken(TokenProof { shown, signature: signature.to_vec() }))
     }
@@ -189,7 +191,8 @@ mod tests {
 
     #[test]
     fn a_proof_is_valid_only_for_its_cluster_connection_request_and_purpose() {
-        let (ours, theirs) = (CaCertificate(b"our CA".to_vec()), CaCertificate(b"their CA".to_vec()));
+        let ours = CaCertificate(b"our CA".to_vec());
+        let theirs = CaCertificate(b"their CA".to_vec());
         let secret = "l1.2a.0123456789";
         let token = JoinToken::new(sha256(&ours.0), secret.into());
         let join = |session, request| SignaturePurpose::Join { session, request };

@@ -131,7 +131,8 @@ impl TlsTrust {
             any_eddsa_type(&PrivatePkcs8KeyDer::from(key)).map_err(|error| PkiError::Damaged { what: "key", why: error.to_string() })?;
         let (oldest, newest) = leaves.first().zip(leaves.last()).ok_or(none("certificate"))?;
         let (place, leaf) = if known.show_newest { newest } else { oldest };
-        let (shows, last) = (*place, &newest.1);
+        let shows = *place;
+        let last = &newest.1;
         let identity = Identity::read(last)?;
         let leaf = self.sign_for_own_server(&identity, &anchors[shows]).unwrap_or_else(|| leaf.clone());
         let chain = vec![CertificateDer::from(leaf), anchors[shows].clone()];
@@ -355,7 +356,8 @@ impl TlsTrust {
         let shown = self.shown()?;
         let mut checked_admin = shown.checked_admin.lock().unwrap_or_else(PoisonError::into_inner);
         if checked_admin.as_ref().is_none_or(|known| known != certificate) {
-            let (leaf, now) = (CertificateDer::from(&**certificate), UnixTime::since_unix_epoch(Duration::from_millis(now_ms)));
+            let leaf = CertificateDer::from(&**certificate);
+            let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
             check(&leaf, &shown.anchors, shown.cluster, KeyUsage::client_auth(), now)?;
             *checked_admin = Some(Arc::clone(certificate));
         }

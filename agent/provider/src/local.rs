@@ -294,7 +294,8 @@ fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
     command.args(["--detach", "--await-record", "--config"]).arg(folder.config()).current_dir("/");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
     let mut starter = probe::spawn_new(&mut command)?;
-    let (go, said) = (starter.stdin.take(), starter.stdout.take());
+    let go = starter.stdin.take();
+    let said = starter.stdout.take();
     let mut line = String::new();
     // The child keeps this pipe open for a moment, so read one line instead of waiting for EOF. The limit of 32 bytes is enough for a pid.
     let read = BufReader::new(said.expect("the stream is a pipe").take(32)).read_line(&mut line);

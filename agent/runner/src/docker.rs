@@ -31,7 +31,8 @@ async fn get(socket: &Path, path: &str) -> io::Result<(String, Async<UnixStream>
     let mut stream = resident::connect(socket).await?;
     // An answer to HTTP/1.0 has no chunks.
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n").as_bytes()).await?;
-    let (mut head, mut byte) = (Vec::new(), [0]);
+    let mut head = Vec::new();
+    let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() == HEAD_BYTES_MAX || stream.read(&mut byte).await? == 0 {
             return Err(io::Error::other("it gives no HTTP answer"));

@@ -390,7 +390,8 @@ async fn serve_exec(
     let (answer, beside) = async_channel::bounded(1);
     let _ = messages.send(Message::Exec { task: order.task, answer }).await;
     let beside = beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into()));
-    let (task, is_single) = (order.task, beside.as_ref().is_ok_and(tasks::exec::ExecTarget::is_single));
+    let task = order.task;
+    let is_single = beside.as_ref().is_ok_and(tasks::exec::ExecTarget::is_single);
     let served = tasks::exec::serve(stream, beside, order, user).await;
     if is_single {
         let _ = messages.send(Message::Unneeded { task, if_unused: false }).await;

@@ -270,7 +270,8 @@ impl TaskRecords {
     }
 
     fn set_aside(&self, number: TaskNumber, why: &str) -> String {
-        let (from, to) = (self.folder(number), self.path.join(format!("{}.odd", number.0)));
+        let from = self.folder(number);
+        let to = self.path.join(format!("{}.odd", number.0));
         let _ = folder::delete(&to);
         let moved = fs::rename(&from, &to).map_or_else(
             |error| format!("stays, because it could not be renamed: {error}"),

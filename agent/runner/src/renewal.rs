@@ -139,7 +139,9 @@ impl InheritedDescriptors {
     pub fn take(numbers: &str) -> Option<InheritedDescriptors> {
         let take = |number: &str| syscall::take_descriptor(number.parse().ok().filter(|number| *number > 2)?);
         let mut taken = numbers.split(',').map(take).collect::<Option<Vec<OwnedFd>>>()?.into_iter();
-        let (lock, listener, asker) = (taken.next()?.into(), taken.next()?.into(), taken.next()?.into());
+        let lock = taken.next()?.into();
+        let listener = taken.next()?.into();
+        let asker = taken.next()?.into();
         Some(InheritedDescriptors { lock, listener, asker, output: taken.collect() })
     }
 }

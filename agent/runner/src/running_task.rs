@@ -52,7 +52,9 @@ impl RunningTask {
         reserved: ReservedPorts,
         has_begun: bool,
     ) -> RunningTask {
-        let (ports, pid, cgroup) = (task.ports.clone(), task.pid, task.cgroup.clone());
+        let ports = task.ports.clone();
+        let pid = task.pid;
+        let cgroup = task.cgroup.clone();
         let with_owner = || StopRequest {
             signal: task.order.spec.stop_signal,
             timeout_ms: task.order.spec.stop_timeout_ms,
@@ -148,7 +150,8 @@ impl RunningTask {
         if on {
             self.checks.iter_mut().for_each(Checks::rest);
         }
-        let (pid, cgroup) = (self.pid, self.cgroup.clone());
+        let pid = self.pid;
+        let cgroup = self.cgroup.clone();
         let paused = helpers::unblock(move || pause::pause(pid, cgroup.as_deref().map(Path::new), on)).await;
         if let Err(error) = &paused {
             log::warn!("cannot {} task {}: {error}", if on { "pause" } else { "resume" }, number.0);

@@ -18,7 +18,8 @@ pub(crate) async fn watch(runner: PathBuf, logs: PathBuf, max: u64, connection: 
     let daemon = logs.parent().unwrap_or(&logs).to_owned();
     let folders = if runner.starts_with(&daemon) { vec![daemon] } else { vec![daemon, runner] };
     loop {
-        let (began, folders) = (Instant::now(), folders.clone());
+        let began = Instant::now();
+        let folders = folders.clone();
         let bytes: u64 = helpers::unblock(move || folders.iter().map(|folder| bytes_in(folder)).sum()).await;
         let _ = messages.try_send(Message::Counted { connection, is_full: bytes > max });
         async_io::Timer::after(PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR)).await;

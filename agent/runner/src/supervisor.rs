@@ -114,7 +114,9 @@ impl Supervisor {
         spawner: Arc<Executor<'static>>,
         messages: Sender<Message>,
     ) -> Supervisor {
-        let (daemon, running, ends_idle) = (None, BTreeMap::new(), node.is_some());
+        let daemon = None;
+        let running = BTreeMap::new();
+        let ends_idle = node.is_some();
         Supervisor {
             node,
             means,
@@ -276,7 +278,8 @@ impl Supervisor {
         tasks.retain(|task| self.running.contains_key(&task.number()));
         for task in shutdown::due(&tasks) {
             let Some(running) = self.running.get_mut(&task.number()).filter(|running| !running.is_stopping) else { continue };
-            let (signal, timeout_ms) = (task.order.spec.stop_signal, task.order.spec.stop_timeout_ms);
+            let signal = task.order.spec.stop_signal;
+            let timeout_ms = task.order.spec.stop_timeout_ms;
             running.resume(task.number()).await;
             running.stop(StopRequest {
                 signal,
@@ -356,9 +359,11 @@ impl Supervisor {
                     log::error!("cannot connect the network of task {}: {error}", task.id());
                 }
             }
-            let (output, is_child) = (self.reopen(&task), task.process().is_child());
+            let output = self.reopen(&task);
+            let is_child = task.process().is_child();
             let reserved = container::reserve(&task);
-            let (number, is_stopping) = (task.number(), task.stopping.is_some());
+            let number = task.number();
+            let is_stopping = task.stopping.is_some();
             let checks = Checks::of(&task, None, self.means.tasks.has_passed(number), &self.messages, &self.spawner);
             self.attend(task, process, output, reserved, is_child, None);
             if let Some(running) = self.running.get_mut(&number) {
@@ -404,11 +409,13 @@ impl Supervisor {
             // start.
             return;
         }
-        let (share, connection) = (daemon.node.share, daemon.connection);
+        let share = daemon.node.share;
+        let connection = daemon.connection;
         self.daemon = Some(daemon);
         self.set_share(share, connection);
         if self.shutdown.is_none() {
-            let (tasks, numbers) = (self.means.tasks.clone(), Vec::from_iter(known.iter().map(TaskFile::number)));
+            let tasks = self.means.tasks.clone();
+            let numbers = Vec::from_iter(known.iter().map(TaskFile::number));
             helpers::unblock(move || numbers.into_iter().for_each(|number| tasks.set_doubt(number, false))).await;
         }
         for task in known {
@@ -435,7 +442,8 @@ impl Supervisor {
         self.trouble.is_uncapped = !is_capped && ResourceShare { disk: None, ..share }.is_set();
         self.trouble.is_full &= share.disk.is_some();
         self.counting = share.disk.map(|max| {
-            let (folder, logs) = (self.means.tasks.top().to_owned(), self.output.logs.to_path_buf());
+            let folder = self.means.tasks.top().to_owned();
+            let logs = self.output.logs.to_path_buf();
             self.spawner.spawn(share::watch(folder, logs, max, connection, self.messages.clone()))
         });
         if share.is_set() {
@@ -450,7 +458,8 @@ impl Supervisor {
         self.reply(Reply::Share(self.trouble));
         for task in self.recorded().await {
             if is_full && self.running.contains_key(&task.number()) {
-                let (signal, timeout_ms) = (task.order.spec.stop_signal, task.order.spec.stop_timeout_ms);
+                let signal = task.order.spec.stop_signal;
+                let timeout_ms = task.order.spec.stop_timeout_ms;
                 self.stop(task.number(), StopRequest { signal, timeout_ms, failure: Some(share::FULL.into()), drains: false }).await;
             }
         }
@@ -507,13 +516,15 @@ impl Supervisor {
             return true;
         }
         let taken: BTreeSet<u16> = self.running.values().flat_map(|running| running.ports.values().copied()).collect();
-        let (means, switch) = (self.means.clone(), self.switch.clone());
+        let means = self.means.clone();
+        let switch = self.switch.clone();
         self.starts += 1;
         let secrets = request.secrets.clone();
         let started = helpers::unblock(move || start::start(&node, &means, &switch, request, &taken)).await;
         match started {
             Ok((StartedTask { task, process, output, reserved }, building)) => {
-                let (output, is_over) = (self.output.attend(&task.order, output), building.is_none());
+                let output = self.output.attend(&task.order, output);
+                let is_over = building.is_none();
                 let checks = Checks::of(&task, Some(secrets), false, &self.messages, &self.spawner);
                 self.attend(task, Some(process), Some(output), reserved, true, building);
                 let running = self.running.get_mut(&number).expect("it was just inserted");
@@ -563,8 +574,10 @@ impl Supervisor {
         is_child: bool,
         building: Option<PendingTask>,
     ) {
-        let ((stop, wishes), (linked, opened)) = (async_channel::bounded(4), async_channel::bounded(1));
-        let (number, kill) = (task.number(), stop.clone());
+        let (stop, wishes) = async_channel::bounded(4);
+        let (linked, opened) = async_channel::bounded(1);
+        let number = task.number();
+        let kill = stop.clone();
         let lapse =
             self.means.lease.enforce(&task, move |why| drop(kill.try_send(StopRequest { failure: Some(why), ..StopRequest::KILL })));
         self.running.insert(number, RunningTask::new(&task, stop, linked, reserved, building.is_none()));
@@ -579,10 +592,12 @@ impl Supervisor {
             None
         };
         let call = task.call.unwrap_or_default();
-        let (pid, looks) = (task.pid, task.has_own_network().then(|| self.messages.clone()));
+        let pid = task.pid;
+        let looks = task.has_own_network().then(|| self.messages.clone());
         let first_pause = task.first_pause();
         let watched = WatchedTask { task, tasks: self.means.tasks.clone(), cgroups: self.means.cgroups.clone(), wishes, is_child, output };
-        let (messages, is_service) = (self.messages.clone(), !self.ends_idle);
+        let messages = self.messages.clone();
+        let is_service = !self.ends_idle;
         let watch = async move {
             if let Some(building) = building {
                 let built = building.finish(opened, || !watched.wishes.is_empty()).await.map_err(String::from);

@@ -194,7 +194,8 @@ mod tests {
         let frames = [ToHost::Ready, ToHost::Console { level: "log".into(), text: "é\n".repeat(50) }, ToHost::Done { value: Value::Null }];
         let bytes: Vec<u8> = frames.iter().flat_map(|f| encode(f, SCRIPT_FRAME_BYTES_MAX).expect("the frame is small enough")).collect();
         for cut in [1, 3, 7, bytes.len()] {
-            let (mut decoder, mut seen) = (Decoder::default(), Vec::new());
+            let mut decoder = Decoder::default();
+            let mut seen = Vec::new();
             for piece in bytes.chunks(cut) {
                 decoder.handle_bytes(piece);
                 while let Some(frame) = decoder.poll_frame::<ToHost>().expect("the frames are complete") {

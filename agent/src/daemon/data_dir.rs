@@ -304,7 +304,8 @@ mod tests {
     fn only_the_nodes_own_key_decrypts_the_secrets_of_an_assignment() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let dir = DataDir::open(folder.path()).expect("no other daemon uses the folder");
-        let (sealer, other) = (SecretCipher::new(&[1; 32]), SecretCipher::new(&[2; 32]));
+        let sealer = SecretCipher::new(&[1; 32]);
+        let other = SecretCipher::new(&[2; 32]);
         let secret = (SecretName::new(ProjectName::FIRST, "db"), SecretValue::new(b"hunter2".to_vec()));
         let orders = NodeOrders { index: 7, secrets: [secret].into(), ..NodeOrders::default() };
         dir.save_assignment(orders.clone(), &sealer).expect("the disk works");

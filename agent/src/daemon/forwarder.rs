@@ -30,7 +30,8 @@ pub(super) fn main(role: ResidentProcess, arguments: impl Iterator<Item = OsStri
 }
 
 fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Arguments, lexopt::Error> {
-    let (mut parser, mut found) = (Parser::from_args(arguments), Arguments::default());
+    let mut parser = Parser::from_args(arguments);
+    let mut found = Arguments::default();
     while let Some(argument) = parser.next()? {
         match argument {
             Arg::Long("program") => found.program = parser.value()?.string()?,

@@ -209,7 +209,8 @@ impl MainLoop {
             Effect::Assignment(orders) => self.saved.assign(orders),
             Effect::Task(TaskCall::Lease { since_ms }) => {
                 // Read the clocks in this order, so that a delay between the two readings can only make the lease shorter.
-                let (boot_ms, age_ms) = (lease::boot_ms(), self.clock.now().mono.saturating_sub(since_ms));
+                let boot_ms = lease::boot_ms();
+                let age_ms = self.clock.now().mono.saturating_sub(since_ms);
                 self.runtime.carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
             }
             Effect::Task(call) => {

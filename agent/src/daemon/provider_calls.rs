@@ -75,7 +75,9 @@ impl Provider {
 
     /// Reports `Input::Provided { id }` when the call has ended.
     pub(super) fn carry_out(&self, id: u64, call: ProviderCall, script: Option<SecretValue>) {
-        let (machines, replica, turns) = (self.machines.clone(), self.replica.clone(), self.turns.clone());
+        let machines = self.machines.clone();
+        let replica = self.replica.clone();
+        let turns = self.turns.clone();
         let carried_out = async move {
             let _turn = turns.acquire().await;
             let outcome = helpers::unblock(move || machines.carry_out(&call, script.as_ref())).await;

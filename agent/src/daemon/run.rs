@@ -312,7 +312,8 @@ fn begin(
 ) -> Result<RunningNode, RunError> {
     let files = KeyFiles::new(data_dir.path());
     let keys = Keys::new(files.clone(), TlsTrust::new());
-    let (key, (certificates, known)) = (files.key()?, files.all_certificates()?);
+    let key = files.key()?;
+    let (certificates, known) = files.all_certificates()?;
     let unusable = |error| RunError::Certificate(data_dir.path().display().to_string(), error);
     keys.trust.install_all(&certificates, &key, known).map_err(unusable)?;
     check_certificate(&keys.trust, &identity)?;
@@ -519,7 +520,8 @@ fn runtime(
     handle: &ReplicaHandle,
 ) -> Result<TaskRuntime, RunError> {
     let folder = data_dir.file("tasks");
-    let (name, volumes_device) = (identity.name.clone(), config.volumes_device.as_ref().map(|path| path.display().to_string()));
+    let name = identity.name.clone();
+    let volumes_device = config.volumes_device.as_ref().map(|path| path.display().to_string());
     let node_info =
         NodeInfo { node: identity.node, name, host: host_of(advertised), cluster: identity.cluster, volumes_device, share: config.share };
     // Use /proc/self/exe, not the program's path: another program may have replaced the file before the first task starts.

@@ -75,7 +75,12 @@ fn replace(socket: &Path) -> ExitCode {
 
 fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(RunnerSettings, Option<InheritedDescriptors>), lexopt::Error> {
     let mut parser = Parser::from_args(arguments);
-    let (mut folder, mut logs, mut node, mut user, mut socket, mut inherited) = (None, None, None, None, None, None);
+    let mut folder = None;
+    let mut logs = None;
+    let mut node = None;
+    let mut user = None;
+    let mut socket = None;
+    let mut inherited = None;
     while let Some(argument) = parser.next()? {
         match argument {
             Arg::Long("folder") => folder = Some(PathBuf::from(parser.value()?)),

@@ -70,7 +70,8 @@ impl DiskTest {
         if let Some(found) = with_timeout(ANSWERS_WITHIN, task).await {
             (self.running, self.last) = (None, found);
         } else if hangs {
-            let (disk, failure) = (NodeDisk { name: what.into(), is_system: false }, Some("it does not answer".into()));
+            let disk = NodeDisk { name: what.into(), is_system: false };
+            let failure = Some("it does not answer".into());
             return vec![DiskState { disk, device: 0, free: u64::MAX, used_percent: 0, failure, lacks_inodes: false }];
         }
         self.last.clone()
@@ -79,9 +80,15 @@ impl DiskTest {
 
 impl SelfTest {
     pub(super) async fn run(self) {
-        let (mut own, mut of_tasks) = (DiskTest::default(), DiskTest::default());
-        let (mut told, mut suspected, mut of_processes) = (Vec::from_iter(self.lasting.clone()), Vec::new(), Vec::new());
-        let (mut round, mut tested_at, mut freed, mut free_before) = (0, None::<Instant>, None::<(u64, Instant)>, 0);
+        let mut own = DiskTest::default();
+        let mut of_tasks = DiskTest::default();
+        let mut told = Vec::from_iter(self.lasting.clone());
+        let mut suspected = Vec::new();
+        let mut of_processes = Vec::new();
+        let mut round = 0;
+        let mut tested_at = None::<Instant>;
+        let mut freed = None::<(u64, Instant)>;
+        let mut free_before = 0;
         let began = Instant::now();
         loop {
             round += 1;
@@ -169,8 +176,9 @@ impl SelfTest {
             };
             Some(NodeCondition::ProcessFails { role, why })
         };
-        let (mut runner, mut links, mut ingress) =
-            (Box::pin(self.runner.ping()), Box::pin(self.links.ping()), Box::pin(self.ingress.ping()));
+        let mut runner = Box::pin(self.runner.ping());
+        let mut links = Box::pin(self.links.ping());
+        let mut ingress = Box::pin(self.ingress.ping());
         let (runner, (links, ingress)) = zip(
             test(ResidentProcess::Runner, &mut runner),
             zip(test(ResidentProcess::Links, &mut links), test(ResidentProcess::Ingress, &mut ingress)),

@@ -50,7 +50,8 @@ impl Server {
     /// Answers callers until a socket fails.
     pub(super) async fn serve(self, spawner: Spawner) -> LoopExit {
         let Server { port, socket, routes, health, limits } = self;
-        let (port_limits, port_routes) = (limits.clone(), routes.clone());
+        let port_limits = limits.clone();
+        let port_routes = routes.clone();
         let routes = routes.health(health);
         let both = or(proto::serve(spawner.clone(), port, port_routes, port_limits), proto::serve(spawner, socket, routes, limits));
         let why = both.await.map_or_else(|error| error.to_string(), |()| "it was closed unexpectedly".to_owned());

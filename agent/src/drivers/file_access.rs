@@ -43,7 +43,8 @@ fn lost_to_others(paths: &[String]) -> String {
         let is_lost = |path: &&String| access(path.as_str(), right).is_ok() && !is_open(Path::new(path), permission);
         paths.iter().filter(is_lost).cloned().collect::<Vec<_>>()
     };
-    let (read, mut write) = (lost(Access::READ_OK, READ), lost(Access::WRITE_OK, WRITE));
+    let read = lost(Access::READ_OK, READ);
+    let mut write = lost(Access::WRITE_OK, WRITE);
     write.retain(|path| !read.contains(path));
     let part = |what: &str, paths: &[String]| if paths.is_empty() { None } else { Some(format!("{what} {}", paths.join(", "))) };
     [part("read", &read), part("write to", &write)].into_iter().flatten().collect::<Vec<_>>().join(", or ")

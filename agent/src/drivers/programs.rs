@@ -106,7 +106,9 @@ impl ProgramStore {
                 fs::remove_file(unfinished.path())?;
             }
         }
-        let (record, restarts, writes) = (Mutex::new(record), AtomicBool::new(false), AtomicU32::new(0));
+        let record = Mutex::new(record);
+        let restarts = AtomicBool::new(false);
+        let writes = AtomicU32::new(0);
         let starts_again = AtomicBool::new(false);
         Ok(ProgramStore(Arc::new(ProgramStoreState { folder, artifacts, record, restarts, starts_again, commands_known, writes })))
     }
@@ -319,7 +321,8 @@ impl ProgramStore {
 
     fn unfinished(&self, length: u64) -> io::Result<(Unfinished, File)> {
         fs::create_dir_all(&self.0.folder)?;
-        let (free, needed) = (syscall::free_bytes(&self.0.folder)?, length + DISK_RESERVE);
+        let free = syscall::free_bytes(&self.0.folder)?;
+        let needed = length + DISK_RESERVE;
         if free < needed {
             let why = format!("a program of {length} bytes needs {needed} free bytes on the node's disk, which has {free}");
             return Err(Error::new(ErrorKind::StorageFull, why));

@@ -27,8 +27,10 @@ pub fn archive(folder: &Path, words: &str) -> PathBuf {
         let packed = Command::new("tar").args(["--owner=0", "--group=0", "-cf"]).arg(to).arg("-C").arg(from).arg(".").status();
         assert!(packed.is_ok_and(|status| status.success()), "tar failed to pack {}", from.display());
     };
-    let (root, image) = (folder.join(words).join("root"), folder.join(words).join("image"));
-    let (layer, whole) = (image.join("layer.tar"), folder.join(words).join("image.tar"));
+    let root = folder.join(words).join("root");
+    let image = folder.join(words).join("image");
+    let layer = image.join("layer.tar");
+    let whole = folder.join(words).join("image.tar");
     fs::create_dir_all(&root).and_then(|()| fs::create_dir(&image)).expect("this test made the folder");
     fs::copy(busybox(), root.join("busybox")).expect("this test made the folder");
     fs::write(root.join("index.html"), words).expect("this test made the folder");

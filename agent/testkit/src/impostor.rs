@@ -29,7 +29,8 @@ impl Impostor {
         let (certificate, ca) = files.certificates().expect("the node has joined");
         let trust = TlsTrust::new();
         trust.install(&certificate, &files.key().expect("the node has joined"), &ca).expect("the key belongs to the certificate");
-        let (address, heard) = (address(), Arc::<Mutex<Vec<v1::JoinRequest>>>::default());
+        let address = address();
+        let heard = Arc::<Mutex<Vec<v1::JoinRequest>>>::default();
         let (stop, stopped) = async_channel::bounded(1);
         let executor = Arc::new(smol::Executor::new());
         let spawner = Spawner(executor.clone());

@@ -216,7 +216,8 @@ const BEAT: Duration = Duration::from_millis(10);
 impl Beat {
     fn start() -> Beat {
         let beat = Beat { count: Arc::default(), stop: Arc::default() };
-        let (count, stop) = (beat.count.clone(), beat.stop.clone());
+        let count = beat.count.clone();
+        let stop = beat.stop.clone();
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 let due = Instant::now() + BEAT;
@@ -254,7 +255,9 @@ impl Writing {
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
             let beat = Beat::start();
-            let (mut acknowledged, mut longest, mut last) = (Vec::new(), Duration::ZERO, beat.now());
+            let mut acknowledged = Vec::new();
+            let mut longest = Duration::ZERO;
+            let mut last = beat.now();
             for n in 0.. {
                 if stopped.load(Ordering::Relaxed) {
                     break;

@@ -38,9 +38,11 @@ pub fn mutated(samples: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
             if bytes.is_empty() {
                 break;
             }
-            let (at, from) = (at.index(bytes.len()), from.index(bytes.len()));
+            let at = at.index(bytes.len());
+            let from = from.index(bytes.len());
             let piece = |start: usize| start..bytes.len().min(start + 1 + usize::from(byte % 32));
-            let (here, there) = (piece(at), piece(from));
+            let here = piece(at);
+            let there = piece(from);
             match how {
                 0 => bytes[at] = byte,
                 // The values at which lengths and counts go wrong.

@@ -47,7 +47,8 @@ impl Relay {
         let listener = std::net::TcpListener::bind(from).expect("the address is free");
         let address = listener.local_addr().expect("the socket is bound").to_string();
         let listener = TcpListener::from(Async::new(listener).expect("the socket accepts connections"));
-        let (to, delay) = (to.parse().expect("a valid address"), delay_ms.clone());
+        let to = to.parse().expect("a valid address");
+        let delay = delay_ms.clone();
         std::thread::spawn(move || {
             let executor = smol::LocalExecutor::new();
             future::block_on(executor.run(async {

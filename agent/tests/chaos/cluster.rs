@@ -71,7 +71,8 @@ impl Cluster {
         let seats = v1::ConfigureRequest { managers: Some(managers as u32), ..Default::default() };
         cluster.nodes[0].write(v1::write_request::Op::Configure(seats)).expect("the leader answers");
         for _ in 1..NODES {
-            let (token, seed) = (cluster.nodes[0].token("manager"), cluster.ground.advertised(0));
+            let token = cluster.nodes[0].token("manager");
+            let seed = cluster.ground.advertised(0);
             cluster.add(&format!("token = \"{token}\"\nseeds = [\"{seed}\"]\n"));
         }
         let whole = |status: &v1::Status| status.nodes.iter().filter(|n| n.state == "ready").count() == NODES;
@@ -96,7 +97,8 @@ impl Cluster {
     pub fn until_each_task_runs_once(&self) -> Result<(), String> {
         let began = Instant::now();
         loop {
-            let (everywhere, some) = (processes(&format!("{}1", marker())).len(), processes(&format!("{}2", marker())).len());
+            let everywhere = processes(&format!("{}1", marker())).len();
+            let some = processes(&format!("{}2", marker())).len();
             if (everywhere, some) == (NODES, SOME) {
                 return Ok(());
             }
@@ -111,7 +113,8 @@ impl Cluster {
 
     fn add(&mut self, config: &str) {
         let node = self.nodes.len();
-        let (address, advertised) = (self.ground.address(node), self.ground.advertised(node));
+        let address = self.ground.address(node);
+        let advertised = self.ground.advertised(node);
         let config = format!("name = \"{}\"\n{config}", Cluster::name(node));
         let mut daemon = Daemon::placed(&address, &advertised, Some(self.ground.namespace(node)), &config);
         if SMALL_DISKS.contains(&node) {

@@ -121,10 +121,13 @@ impl Plan {
     pub fn draw(rng: &mut Rng, managers: usize) -> Plan {
         let kind = Kind::ALL[rng.below(Kind::ALL.len() as u64) as usize];
         let leader = rng.below(2) == 0;
-        let (first, second) = (rng.below(4) as usize, rng.below(3) as usize);
+        let first = rng.below(4) as usize;
+        let second = rng.below(3) as usize;
         let whom = if leader { Whom::Leader } else { Whom::Follower(first) };
         let other = Whom::Follower(if second >= first { second + 1 } else { second });
-        let (twice, next, delay_ms) = (rng.below(4) == 0, rng.below(5) as usize, 20 + rng.below(480));
+        let twice = rng.below(4) == 0;
+        let next = rng.below(5) as usize;
+        let delay_ms = 20 + rng.below(480);
         let mut strikes = vec![Strike { kind, whom, other, delay_ms }];
         // Sometimes add a second fault, but only if the first one affects a single node. That way, at least three nodes stay unaffected.
         let next = [Kind::Kill, Kind::Term, Kind::Stop, Kind::Slow, Kind::FillDisk][next];
@@ -166,7 +169,8 @@ impl Plan {
 
 impl Strike {
     fn strike(&self, cluster: &mut Cluster, leader: usize) -> String {
-        let (node, other) = (self.whom.node(leader), self.other.node(leader));
+        let node = self.whom.node(leader);
+        let other = self.other.node(leader);
         let rest = |node: usize| (0..NODES).filter(move |other| *other != node);
         match self.kind {
             Kind::Kill => cluster.kill(node),

@@ -160,7 +160,8 @@ fn build(net: &str) {
         lines.push(format!("ip address add {net}.{}/24 dev hub", node + 101));
     }
     for node in 0..NODES {
-        let (name, host) = (name(node), node + 1);
+        let name = name(node);
+        let host = node + 1;
         lines.push(format!("ip netns add {name}"));
         lines.push(format!("ip link add h{host} type veth peer name eth0 netns {name}"));
         lines.push(format!("ip link set h{host} master hub up"));

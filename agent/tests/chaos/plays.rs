@@ -158,7 +158,8 @@ fn a_slow_link(stage: &mut Stage) -> Result<(), String> {
 }
 
 fn a_leader_cut_off(stage: &mut Stage) -> Result<(), String> {
-    let (old, others) = (stage.leader, stage.others(stage.leader));
+    let old = stage.leader;
+    let others = stage.others(stage.leader);
     stage.cluster.ground.cut(&others.iter().flat_map(|other| [(old, *other), (*other, old)]).collect());
     let successor = stage.until_succeeded();
     // The old leader must not answer from its outdated state.
@@ -177,21 +178,24 @@ fn a_leader_cut_off(stage: &mut Stage) -> Result<(), String> {
 }
 
 fn a_deaf_leader(stage: &mut Stage) -> Result<(), String> {
-    let (old, others) = (stage.leader, stage.others(stage.leader));
+    let old = stage.leader;
+    let others = stage.others(stage.leader);
     stage.cluster.ground.cut(&others.iter().map(|other| (*other, old)).collect());
     stage.until_succeeded();
     Ok(())
 }
 
 fn a_mute_leader(stage: &mut Stage) -> Result<(), String> {
-    let (old, others) = (stage.leader, stage.others(stage.leader));
+    let old = stage.leader;
+    let others = stage.others(stage.leader);
     stage.cluster.ground.cut(&others.iter().map(|other| (old, *other)).collect());
     stage.until_succeeded();
     Ok(())
 }
 
 fn a_pair_apart(stage: &mut Stage) -> Result<(), String> {
-    let (leader, apart) = (stage.leader, stage.follower());
+    let leader = stage.leader;
+    let apart = stage.follower();
     let term = |stage: &Stage| wire::member(&stage.cluster.door(leader), PATIENCE).map(|member| member.term).ok();
     let before = until("the leader to answer", HEALTHY_WITHIN, || term(stage));
     stage.cluster.ground.cut(&Cuts::from([(leader, apart), (apart, leader)]));

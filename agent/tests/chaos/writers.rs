@@ -186,7 +186,8 @@ impl Writer {
                     Timer::after(REFUSED_PAUSE).await;
                     continue;
                 }
-                let (key, value) = (self.key(turn), format!("{turn} by {}", Cluster::name(self.node)).into_bytes());
+                let key = self.key(turn);
+                let value = format!("{turn} by {}", Cluster::name(self.node)).into_bytes();
                 let set = Op::KvSet(v1::KvSet { key: key.clone(), value: value.clone() });
                 if self.until_acknowledged(&channels, &mut sequence, set).await {
                     self.ledger.lock().expect("no thread panics with this lock").keys.insert(key, value);

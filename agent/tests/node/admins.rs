@@ -60,13 +60,15 @@ fn channels(who: &Intruder, spawner: &Spawner, nodes: &[Daemon; 3]) -> [Channel;
 #[test]
 fn a_revoked_administrator_is_refused_by_every_node_within_seconds_also_on_open_connections() {
     let mut nodes = cluster();
-    let (keeps, lost) = (nodes[0].admin_called("keeps"), nodes[1].admin_called("lost"));
+    let keeps = nodes[0].admin_called("keeps");
+    let lost = nodes[1].admin_called("lost");
     let listed = nodes[0].admins();
     let listed: Vec<(&str, &str)> = listed.iter().map(|admin| (admin.name.as_str(), admin.issued_by.as_str())).collect();
     assert_eq!(listed, [("keeps", "bootstrap, control.sock of n1"), ("lost", "control.sock of manager")]);
     let [keeps, lost] = [keeps, lost].map(|(certificate, key)| Intruder::showing(certificate, key));
     testkit::daemon::block_on(async |spawner| {
-        let (good, bad) = (channels(&keeps, &spawner, &nodes), channels(&lost, &spawner, &nodes));
+        let good = channels(&keeps, &spawner, &nodes);
+        let bad = channels(&lost, &spawner, &nodes);
         for channel in good.iter().chain(&bad) {
             until_told(channel, "").await;
         }

@@ -102,7 +102,8 @@ fn callers_without_a_pass_are_refused_with_the_reason() {
     let path = format!("/artifact/{}", digest.as_str());
     let token = first.token("worker");
     let guess = format!("{}-{}", token.rsplit_once('-').expect("a token has three parts").0, "t".to_owned() + &"0".repeat(40));
-    let (good, guess) = (pass(&token), pass(&guess));
+    let good = pass(&token);
+    let guess = pass(&guess);
     let late = pass(&first.token_for("worker", Duration::from_millis(1)));
     // The right pass, but with an invalid signature.
     let forged = format!("{}{}", &good[..good.len() - 128], "0".repeat(128));

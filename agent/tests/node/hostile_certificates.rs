@@ -45,7 +45,8 @@ fn certificates_of_other_clusters_and_expired_ones_are_refused() {
     let year_ago = now_ms() - ADMIN_CERTIFICATE_TTL_MS - 60_000;
     let me: NodeId = id_of(&status, "n1").parse().expect("a valid id");
     let unknown = node_of(b"nobody");
-    let (at_tls, after_tls) = (Code::Unavailable, Code::Unauthenticated);
+    let at_tls = Code::Unavailable;
+    let after_tls = Code::Unauthenticated;
     let table = [
         ("another cluster's admin", Intruder::admin(&other, now_ms()), at_tls, "refuses our certificate"),
         ("another cluster's node", Intruder::node(&other, me, now_ms()), at_tls, "refuses our certificate"),
@@ -99,11 +100,13 @@ fn a_worker_can_report_only_for_itself() {
         memory: 1,
         ..Default::default()
     };
-    let (me, other) = (id_of(&status, "worker"), id_of(&status, "n1"));
+    let me = id_of(&status, "worker");
+    let other = id_of(&status, "n1");
     for target in [&first, &worker] {
         testkit::daemon::block_on(async |spawner| {
             let channel = thief.channel(&spawner, &target.address);
-            let (mut disco, mut peer) = (channel.admin_client(), channel.peer_client());
+            let mut disco = channel.admin_client();
+            let mut peer = channel.peer_client();
             // The only nodes that a worker knows are the managers. So the worker treats this caller as an unknown node, even though the
             // caller presents the worker's own certificate.
             let (code, words) = match target.address == first.address {

@@ -75,7 +75,8 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
     let before = node.picture();
     assert_eq!(node.stop().code(), Some(0));
     let whole = files(&node.data());
-    let (own_key, other_key) = (KeyFiles::new(&node.data()).key().expect("the identity is complete"), disco_pki::new_key());
+    let own_key = KeyFiles::new(&node.data()).key().expect("the identity is complete");
+    let other_key = disco_pki::new_key();
     let own_public = disco_pki::public_key(&own_key).expect("the identity is complete");
     let misnamed = stolen_authority(&node).sign_node(disco_pki::node_of(b"another"), &own_public, now_ms()).expect("32 bytes");
     let misnamed = pem::certificate_to_pem(&misnamed).into_bytes();

@@ -65,7 +65,8 @@ fn property_a_damaged_client_hello_gets_tls_or_nothing_and_harms_nobody() {
     let admin = Intruder::let_in(&node);
     let config = rustls::ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
     let name = proto::SERVER_NAME.try_into().expect("a valid name");
-    let (mut client, mut hello) = (rustls::ClientConnection::new(config.into(), name).expect("the defaults work"), Vec::new());
+    let mut client = rustls::ClientConnection::new(config.into(), name).expect("the defaults work");
+    let mut hello = Vec::new();
     client.write_tls(&mut hello).expect("a vector takes all");
     // Random values and keys fill most of it. So a failure repeats only roughly.
     let (head, body) = hello.split_at(5);
@@ -120,7 +121,8 @@ fn two_hundred_idle_connections_do_not_block_administrators_and_use_little_memor
     let node = leader();
     let admin = Intruder::let_in(&node);
     admin_gets_through(&node, &admin);
-    let (before, picture) = (anonymous_kib(&node), node.picture());
+    let before = anonymous_kib(&node);
+    let picture = node.picture();
 
     let silent: Vec<TcpStream> = (0..200).map(|_| connect(&node)).collect();
     admin_gets_through(&node, &admin);

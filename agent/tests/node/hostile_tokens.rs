@@ -34,7 +34,9 @@ fn apart(token: &str) -> (&str, &str) {
 #[test]
 fn wrong_expired_and_used_tokens_are_refused_with_the_reason_and_change_nothing() {
     let first = leader();
-    let (wrong, expired, used) = (first.token("manager"), first.token_for("manager", Duration::from_millis(1)), first.token("worker"));
+    let wrong = first.token("manager");
+    let expired = first.token_for("manager", Duration::from_millis(1));
+    let used = first.token("worker");
     let expired_at = now_ms() + 1;
     let guest = Daemon::join("guest", &used, &[&first.address]);
     first.until("the guest is ready", |status| status.nodes.iter().filter(|node| node.state == "ready").count() == 2);
@@ -42,7 +44,8 @@ fn wrong_expired_and_used_tokens_are_refused_with_the_reason_and_change_nothing(
     let before = first.picture();
 
     let guess = format!("{}-{}", apart(&wrong).0, "0".repeat(apart(&wrong).1.len()));
-    let (mistyped, short) = (format!("{wrong} x"), wrong[..40].to_owned());
+    let mistyped = format!("{wrong} x");
+    let short = wrong[..40].to_owned();
     let table = [
         ("guess", guess.as_str(), "the token is not of this cluster, or was revoked"),
         ("late", expired.as_str(), "expired"),
@@ -128,7 +131,8 @@ fn wrong_tokens_take_half_a_second_each_and_at_most_ten_a_second_are_checked() {
         }
         began = Instant::now();
         let guess = |number: usize| {
-            let (channel, token) = (channels[number % CONNECTIONS].clone(), guess_for(&token, &format!("t{number:032x}")));
+            let channel = channels[number % CONNECTIONS].clone();
+            let token = guess_for(&token, &format!("t{number:032x}"));
             spawner.0.spawn(async move {
                 let asked = Instant::now();
                 let refused = join(&channel, &token, &request()).await.expect_err("a wrong token is refused");
@@ -166,7 +170,8 @@ fn a_valid_token_is_accepted_at_once_while_four_addresses_try_wrong_ones() {
     let wrong = guess_for(&tokens[0].to_string(), "t0");
     let sources = (2..=5).map(|host| Relay::coming_from([127, 0, 0, host].into(), &first.address)).collect::<Vec<_>>();
     let honest = Relay::coming_from([127, 0, 0, 6].into(), &first.address);
-    let (over, sent_away) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let over = AtomicBool::new(false);
+    let sent_away = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for source in &sources {
             scope.spawn(|| {
@@ -198,9 +203,12 @@ fn a_valid_token_is_accepted_at_once_while_four_addresses_try_wrong_ones() {
 
 #[test]
 fn a_token_of_another_cluster_is_refused_before_the_secret_is_sent() {
-    let (ours, theirs) = (leader(), leader());
-    let (our_token, their_token) = (ours.token("manager"), theirs.token("manager"));
-    let (ours_before, theirs_before) = (ours.picture(), theirs.picture());
+    let ours = leader();
+    let theirs = leader();
+    let our_token = ours.token("manager");
+    let their_token = theirs.token("manager");
+    let ours_before = ours.picture();
+    let theirs_before = theirs.picture();
     // `crossed` combines the CA digest of `ours` with a secret that `theirs` accepts. If the joining node sent this secret, `theirs` would
     // use up its token, and the last assertion would fail.
     let crossed = format!("{}-{}", apart(&our_token).0, apart(&their_token).1);
@@ -239,7 +247,8 @@ fn a_join_request_is_valid_only_on_its_connection_and_a_download_pass_is_no_join
     let before = first.picture();
     testkit::daemon::block_on(async |spawner| {
         let stranger = Intruder::stranger();
-        let (recorded, replayed) = (stranger.channel(&spawner, &first.address), stranger.channel(&spawner, &first.address));
+        let recorded = stranger.channel(&spawner, &first.address);
+        let replayed = stranger.channel(&spawner, &first.address);
         let signed = sign(&token, &recorded.session().await.expect("the node listens"), &request);
         // A man in the middle could forward the signed request on another connection, or send it again later.
         let not_ours = ["is not signed for this connection"];

@@ -31,7 +31,8 @@ fn make_release(name: &str) -> PathBuf {
 
 fn make_release_for(name: &str, platforms: &[&str]) -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-    let (programs, dist) = (folder.join("programs"), folder.join("dist"));
+    let programs = folder.join("programs");
+    let dist = folder.join("dist");
     let _ = fs::remove_dir_all(&folder);
     for platform in platforms {
         let folder = programs.join(platform);

@@ -142,7 +142,8 @@ fn wall_ms() -> u64 {
 
 /// Replaces a stopped node's certificate with one that is backdated by `days` days.
 fn age_certificate(node: &Daemon, authority: &Authority, days: u64) {
-    let (files, shown) = (KeyFiles::new(&node.data()), identity(node));
+    let files = KeyFiles::new(&node.data());
+    let shown = identity(node);
     let disco_pki::Subject::Node(id) = shown.subject else { panic!("expected a node's certificate") };
     let then = wall_ms() - Duration::from_secs(days * 24 * 3600).as_millis() as u64;
     files.save_own(&[authority.sign_node(id, &shown.public_key, then).expect("a valid key")]).expect("the disk works");
@@ -325,7 +326,8 @@ fn a_leader_that_stops_transfers_the_leadership_first() {
 
 #[test]
 fn a_node_that_leaves_stays_until_its_heir_has_the_pushed_images() {
-    let (place, advertised) = (address(), address());
+    let place = address();
+    let advertised = address();
     let relay = Relay::start(&advertised, &place);
     let mut first =
         Daemon::placed(&place, &advertised, None, "originate = true\ncluster_name = \"test\"\nname = \"n1\"\non_stop = \"leave\"\n");
@@ -350,7 +352,8 @@ fn a_node_that_leaves_stays_until_its_heir_has_the_pushed_images() {
     first.until("n2 is a learner", |status| status.learners.len() == 1);
     assert_eq!(first.stop().code(), Some(0), "{}", first.log());
     second.until("n2 has the vote", |status| managers(status) == ["n2"]);
-    let (key, query) = (first.node_certificate(), v1::ImageQuery { digest: digest.bytes().to_vec(), only_here: true });
+    let key = first.node_certificate();
+    let query = v1::ImageQuery { digest: digest.bytes().to_vec(), only_here: true };
     let reply = block_on(async |spawner| second.channel(spawner, Some(&key)).peer_client().image_documents(query).await);
     assert!(!reply.expect("n2 answers").into_inner().documents.is_empty(), "n2 lacks the image:\n{}\n{}", first.log(), second.log());
 }

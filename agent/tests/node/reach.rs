@@ -42,7 +42,8 @@ fn a_node_that_cannot_be_called_runs_tasks_but_gets_no_seat_and_blocks_no_promot
     let first = Daemon::originate();
     first.until("the node leads", |status| status.leader.is_some());
     // Nothing listens at the address that n2 advertises.
-    let (place, nowhere) = (address(), address());
+    let place = address();
+    let nowhere = address();
     let mut hidden = Daemon::placed(&place, &nowhere, None, &joining(&first, "n2"));
     hidden.start();
     first.until("n2 has joined", |status| status.nodes.len() == 2 && named(status, "n2").state != "joining");
@@ -136,7 +137,8 @@ fn links_lead_to_a_node_that_cannot_be_called_even_from_another_one() {
 
 #[test]
 fn a_leader_with_a_wrong_address_is_named_and_its_nodes_run_tasks() {
-    let (place, nowhere) = (address(), address());
+    let place = address();
+    let nowhere = address();
     let mut first = Daemon::placed(&place, &nowhere, None, "originate = true\ncluster_name = \"test\"\nname = \"n1\"\n");
     first.start();
     first.until("the node leads", |status| status.leader.is_some());
@@ -154,7 +156,8 @@ fn a_manager_that_can_no_longer_be_called_gives_its_seat_to_another_node() {
     let first = Daemon::originate();
     first.until("the node leads", |status| status.leader.is_some());
     let second = Daemon::join("n2", &first.token("manager"), &[&first.address]);
-    let (place, advertised) = (address(), address());
+    let place = address();
+    let advertised = address();
     let relay = Relay::start(&advertised, &place);
     let mut third = Daemon::placed(&place, &advertised, None, &joining(&first, "n3"));
     third.start();

@@ -92,7 +92,9 @@ fn the_table_has_every_method_and_every_plain_route() {
 
 /// Calls a method with a harmless request, so that nothing changes even if the call is allowed.
 async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
-    let (mut disco, mut join, mut peer) = (channel.admin_client(), channel.join_client(), channel.peer_client());
+    let mut disco = channel.admin_client();
+    let mut join = channel.join_client();
+    let mut peer = channel.peer_client();
     let logs = || v1::LogsRequest { service: "none".into(), ..Default::default() };
     match method {
         "Disco/Write" => disco.write(v1::WriteRequest { client: 1, ..Default::default() }).await.map(drop),
@@ -184,12 +186,15 @@ fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
     leader.until("the node leads", |status| status.leader.is_some());
     let foreign = Daemon::originate();
     let join = |name: &str, role: &str| Daemon::join(name, &leader.token(role), &[&leader.address]);
-    let (manager, worker, removed) = (join("manager", "manager"), join("worker", "worker"), join("removed", "worker"));
+    let manager = join("manager", "manager");
+    let worker = join("worker", "worker");
+    let removed = join("removed", "worker");
     let status = leader.until("a voter, a learner and two workers", |status| {
         status.nodes.iter().filter(|node| node.state == "ready").count() == 4 && status.learners.len() == 1
     });
     foreign.until("the node leads", |status| status.leader.is_some());
-    let (authority, long_ago) = (stolen_authority(&leader), 1_000_000_000_000);
+    let authority = stolen_authority(&leader);
+    let long_ago = 1_000_000_000_000;
     let id = status.nodes.iter().find(|node| node.name == "worker").expect("the node has joined").id.parse().expect("a valid id");
     let key = KeyFiles::new(&worker.data()).key().expect("the node has joined");
     let expired = authority.sign_node(id, &public_key(&key).expect("a valid key"), long_ago).expect("32 bytes");

@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn fish_and_zsh_know_every_command() {
-        let (fish, zsh) = (script(Shell::Fish), script(Shell::Zsh));
+        let fish = script(Shell::Fish);
+        let zsh = script(Shell::Zsh);
         for spec in table::commands() {
             let last = spec.words[spec.words.len() - 1];
             assert!(fish.contains(&format!("-a {last} -d")) && zsh.contains(last), "{last}");

@@ -55,7 +55,8 @@ impl Access {
     /// The folder has no cluster or no certificate, or its files are damaged.
     pub fn of(context: &Context) -> Result<Access, Failure> {
         let lacks = || Failure::negative(format!("{} is not connected to a cluster", context.folder.display()));
-        let (cluster, identity) = (context.cluster()?.ok_or_else(lacks)?, context.identity()?.ok_or_else(lacks)?);
+        let cluster = context.cluster()?.ok_or_else(lacks)?;
+        let identity = context.identity()?.ok_or_else(lacks)?;
         Ok(Access::new(cluster, context.addresses()?, identity).with_seeds(context.seeds()?))
     }
 
@@ -134,7 +135,8 @@ mod tests {
 
     /// Access to the cluster with this id.
     fn access(id: u64) -> Access {
-        let (authority, key) = (Authority::create(ClusterId(id), crate::terminal::out::now_ms()), new_key());
+        let authority = Authority::create(ClusterId(id), crate::terminal::out::now_ms());
+        let key = new_key();
         let certificate = authority.sign_admin(&public_key(&key).unwrap(), crate::terminal::out::now_ms()).unwrap();
         Access {
             cluster: ClusterFile { id: ClusterId(id).to_string(), name: format!("c{id}"), provider: "local".into() },

@@ -69,7 +69,8 @@ impl Archive {
         if !path.is_dir() {
             return File::open(path);
         }
-        let (folder, names) = (path.to_owned(), tar::layout_files(path)?);
+        let folder = path.to_owned();
+        let names = tar::layout_files(path)?;
         let (from, mut to) = io::pipe()?;
         // After an error, the node finds that the archive is not complete.
         std::thread::spawn(move || tar::write_files(&folder, &names, &mut to));
@@ -132,7 +133,9 @@ impl Archive {
         let (pieces, sent) = async_channel::bounded(AHEAD);
         let first = v1::ImagePiece { name: name.to_owned(), joins: self.joins.clone(), ..Default::default() };
         let mut replies = client.push_image(&first, sent).await.map_err(|error| error.failure(what.as_str()))?;
-        let (meter, done, total) = (ProgressBar::default().unless(out.json), Arc::new(AtomicU64::new(0)), self.bytes);
+        let meter = ProgressBar::default().unless(out.json);
+        let done = Arc::new(AtomicU64::new(0));
+        let total = self.bytes;
         let (failed, failure) = async_channel::bounded(1);
         let mut is_sent = false;
         let mut archive = Some((self, pieces, failed));

@@ -35,7 +35,8 @@ impl BuildInput {
         let read = |path: &Path| {
             read_whole(path, GIVEN_BYTES_MAX).map_err(|error| recipe.cannot().because(format!("{}: {error}", path.display())))
         };
-        let (mut given, mut secrets) = (Vec::new(), Vec::new());
+        let mut given = Vec::new();
+        let mut secrets = Vec::new();
         let mut give = |kind: &str, content: Vec<u8>| {
             let name = format!("{kind}.{}", given.len());
             given.push(given_file(&name, &content));

@@ -80,7 +80,8 @@ impl BuildRecipe<'_> {
     /// able to ask for whatever it likes.
     pub fn check(&self) -> Result<Vec<String>, Failure> {
         let build = &self.build;
-        let (mut gets, mut paths) = (Vec::new(), Vec::new());
+        let mut gets = Vec::new();
+        let mut paths = Vec::new();
         for place in [&build.context].into_iter().chain(build.contexts.values()) {
             match place.strip_prefix("oci-layout://") {
                 None if BuildSpec::is_address(place) => gets.push((place.as_str(), place.clone())),

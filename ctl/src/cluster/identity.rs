@@ -89,7 +89,8 @@ fn bundle(certificates: &[Vec<u8>]) -> String {
 /// the new CA starts signing until the cluster drops the old CA.
 pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option<&v1::CaStatus>) -> Result<(), Failure> {
     let Some(identity) = context.identity()? else { return Ok(()) };
-    let (trust, trusted) = (trust(&identity)?, authorities(&identity)?.len());
+    let trust = trust(&identity)?;
+    let trusted = authorities(&identity)?.len();
     // A certificate for deploying or monitoring cannot be renewed. The user must get a new one with `disco ca issue`.
     if trust.identity().is_some_and(|own| matches!(own.subject, disco_pki::Subject::Deploy(..) | disco_pki::Subject::Read(_))) {
         return Ok(());
@@ -114,7 +115,8 @@ pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure
     let before = context.identity()?;
     let (mut identity, _) = issue(context, client, &own_name()).await?;
     if let Some(before) = before {
-        let (known, told) = (authorities(&before)?, authorities(&identity)?);
+        let known = authorities(&before)?;
+        let told = authorities(&identity)?;
         if !told.iter().any(|ca| known.contains(ca)) {
             return Err(Failure::error(CANNOT_ISSUE)
                 .because("the answer contains none of the certificate authorities that this folder trusts")

@@ -39,10 +39,12 @@ impl LocalFiles {
     /// # Errors
     /// A file is missing, cannot be read, or is too large.
     pub async fn pack(context: &Context, out: Out, planned: &v1::PlanReply, modules: &mut Modules) -> Result<LocalFiles, Failure> {
-        let (mut list, mut all) = (FileList::default(), Vec::new());
+        let mut list = FileList::default();
+        let mut all = Vec::new();
         let is_here = are_nodes_here(context, planned)?;
         for v1::WantedFiles { path, written, has_volume } in planned.local_files.iter().cloned() {
-            let (mounted_at, is_above) = (modules.mounts.get(&path).map_or(ENTRY, String::as_str), path.starts_with("./.."));
+            let mounted_at = modules.mounts.get(&path).map_or(ENTRY, String::as_str);
+            let is_above = path.starts_with("./..");
             if is_here && (!has_volume || is_above) {
                 name_on_node(context, &path, mounted_at, &mut list)?;
                 continue;
@@ -50,10 +52,12 @@ impl LocalFiles {
                 let failure = Failure::negative(format!("{mounted_at}: `{}` is outside of the project folder", &path[2..]));
                 return Err(failure.hint("only files in it are sent to the nodes: run `disco` in a folder that has both, with -f"));
             } else if is_here {
-                let (volume, how) = (volume_name(&path), "copy the data out with `disco cp`, run `disco down`, and put it into the folder");
+                let volume = volume_name(&path);
+                let how = "copy the data out with `disco cp`, run `disco down`, and put it into the folder";
                 out.say(format!("{path} stays a volume; to mount the folder itself, {how}, after `disco volume rm {volume}`"));
             }
-            let (folder, name) = (context.folder.clone(), path.clone());
+            let folder = context.folder.clone();
+            let name = path.clone();
             let packed = match smol::unblock(move || PackedFiles::of(&folder, &name)).await {
                 // The folder may hold the large or foreign files of a trial on this machine. The service has its own.
                 Err(failure) if written && has_volume && place(&context.folder, &path)?.is_dir() => {
@@ -122,7 +126,8 @@ impl LocalFiles {
         }
         let there = client.status(false).await.map_err(|e| e.failure("cannot see which files the cluster has"))?.images;
         for (path, packed) in self.0 {
-            let (name, digest) = (project.image_name(&image_name(&path)), packed.digests.image.to_string());
+            let name = project.image_name(&image_name(&path));
+            let digest = packed.digests.image.to_string();
             if there.iter().any(|image| image.name == name && image.digest == digest) {
                 continue;
             }

@@ -65,7 +65,8 @@ pub async fn send_changed(
     plan: &v1::PlanReply,
     mut yes: bool,
 ) -> Result<bool, Failure> {
-    let (on_nodes, mut is_any_new) = (node_builds(plan), false);
+    let on_nodes = node_builds(plan);
+    let mut is_any_new = false;
     // Deploy certificates cannot send the builder image, so it comes with the declarations that prepare their builds.
     let is_declared =
         |planned: &&PlannedBuilds| planned.runs_builder || project.is_first() && planned.options.is_some() && has_usual_builder(planned);
@@ -92,7 +93,8 @@ pub async fn send_changed(
             }
             LocalImageSource::Built(recipe) => match build_site::choose(&recipe, on_nodes.as_ref()).await? {
                 BuildSite::Here(builder) => {
-                    let (mut ids, mut fingerprint) = (Vec::new(), None);
+                    let mut ids = Vec::new();
+                    let mut fingerprint = None;
                     for architecture in &recipe.architectures {
                         let (id, now) = recipe.run(builder, architecture, out).await?;
                         ids.push(id);
@@ -158,7 +160,8 @@ pub async fn changed(
     let sources = LocalImageSource::all(context, out, modules, plan)?;
     let sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
-    let (mut changes, mut unknown) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut unknown = Vec::new();
     for (name, source) in plan.local_images.iter().zip(sources) {
         let path = match &source {
             LocalImageSource::Archive(path) => Some(path.clone()),
@@ -249,7 +252,8 @@ impl<'a> LocalImageSource<'a> {
     /// The sources of the plan's local images. Says what they take from outside of the project folder.
     fn all(context: &'a Context, out: Out, modules: &'a Modules, plan: &'a v1::PlanReply) -> Result<Vec<LocalImageSource<'a>>, Failure> {
         let source = |name: &'a String| {
-            let (folder, path) = (context.folder.as_path(), context.folder.join(name.trim_start_matches("./")));
+            let folder = context.folder.as_path();
+            let path = context.folder.join(name.trim_start_matches("./"));
             let build = match plan.builds.get(name) {
                 Some(json) => {
                     let read = serde_json::from_str(json).map_err(|error| error.to_string()).and_then(|value| Ok(BuildSpec::read(&value)?));

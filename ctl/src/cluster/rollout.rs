@@ -146,7 +146,8 @@ async fn follow(
     names: &[String],
     tell: &mut impl FnMut(&str),
 ) -> Result<v1::Status, Failure> {
-    let (mut watch, mut reported) = (StatusWatch::default(), Reported::default());
+    let mut watch = StatusWatch::default();
+    let mut reported = Reported::default();
     let meter = ProgressBar::default();
     loop {
         let status = watch.next(client).await.map_err(unanswered)?;
@@ -192,9 +193,11 @@ fn show_bar(meter: &ProgressBar, status: &v1::Status, names: &[String]) {
 async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Vec<String>> {
     // The job of a migration is removed when it has failed, and so is a service that a failed version has added.
     let job = task.rsplit_once('.').map(|(job, _)| job).filter(|job| migrated_by(job).is_some());
-    let (service, removed) = (job.unwrap_or(service).into(), !task.is_empty());
+    let service = job.unwrap_or(service).into();
+    let removed = !task.is_empty();
     let request = v1::LogsRequest { service, removed, task: task.into(), tail: LAST_LINES, ..Default::default() };
-    let (mut stream, mut lines) = (client.logs(&request).await.ok()?, Vec::new());
+    let mut stream = client.logs(&request).await.ok()?;
+    let mut lines = Vec::new();
     while let Ok(Some(line)) = stream.message().await {
         lines.push(plain(&format!("{} | {:.300}", line.task, String::from_utf8_lossy(&line.text).trim_end())));
     }
@@ -213,7 +216,8 @@ pub async fn until_drained(client: &mut Client, node: &v1::Node, mut tell: impl 
     let mut watch = StatusWatch::default();
     loop {
         let status = watch.next(client).await.map_err(unanswered)?;
-        let (left, unplaced) = (tasks_on(status, &node.id), unplaced_of(status, &node.id));
+        let left = tasks_on(status, &node.id);
+        let unplaced = unplaced_of(status, &node.id);
         if left.is_empty() {
             return Ok(());
         }
@@ -486,7 +490,8 @@ impl Progress {
             return format!("{} has a schedule: {}", service.name, service.schedule);
         }
         let some = |many: u32, what: &str| if many == 0 { String::new() } else { format!(", {many} {what}") };
-        let (old, ending) = (some(self.old, "of the previous version"), some(self.ending, "ending"));
+        let old = some(self.old, "of the previous version");
+        let ending = some(self.ending, "ending");
         let ended = some(self.ended, "ended well");
         format!("{} {}/{} running{ended}{old}{ending}", service.name, self.new - self.ended, service.desired)
     }
@@ -611,13 +616,15 @@ mod tests {
 
     #[test]
     fn a_service_that_flaps_is_no_progress() {
-        let (mut status, start) = (samples::status(), Instant::now());
+        let mut status = samples::status();
+        let start = Instant::now();
         let mut big = samples::service("big", 1, "going", &[]);
         big.unplaced = vec!["no node has 1 TiB free".into()];
         let flap = |state| samples::service("flap", 1, "done", &[(state, 2, true)]);
         let stuck = samples::service("big", 1, "done", &[("starting", 2, true)]);
         for (big, limit) in [(big, UNPLACED_MAX), (stuck, STILL_MAX)] {
-            let (names, mut reported) = (["big", "flap"].map(str::to_owned), Reported::default());
+            let names = ["big", "flap"].map(str::to_owned);
+            let mut reported = Reported::default();
             let ended = (0..1000).find(|second| {
                 status.services = vec![big.clone(), flap(if second % 2 == 0 { "running" } else { "starting" })];
                 reported.compare(&status, &names, start + Duration::from_secs(*second)).failure.is_some()
@@ -628,7 +635,9 @@ mod tests {
 
     #[test]
     fn a_late_service_says_why_and_a_download_is_progress() {
-        let (mut status, start, mut reported) = (samples::status(), Instant::now(), Reported::default());
+        let mut status = samples::status();
+        let start = Instant::now();
+        let mut reported = Reported::default();
         status.services = vec![samples::service("web", 1, "done", &[("starting", 2, true)])];
         let task = status.services[0].tasks[0].id.clone();
         for (second, fetched, error, expected) in [

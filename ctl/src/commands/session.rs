@@ -52,7 +52,8 @@ impl ClusterSession {
     /// # Errors
     /// Several stacks have such a service, or no node answers.
     pub async fn service_name(&mut self, typed: &str) -> Result<String, Failure> {
-        let (project, declared) = (self.project()?, self.declared());
+        let project = self.project()?;
+        let declared = self.declared();
         let service = typed.rsplit_once('.').filter(|(_, number)| number.parse::<u64>().is_ok()).map_or(typed, |(service, _)| service);
         let meant = declared.stack_services.iter().filter(|(name, stack)| **name == crate::compose::full_name(stack, service));
         let meant: Vec<&str> = meant.map(|(name, _)| name.as_str()).collect();

@@ -30,7 +30,8 @@ pub fn warn_of_other_files(loader: &Loader, path: &Path, paths: &[PathBuf]) {
     let before: BTreeSet<PathBuf> = [path.to_owned()].into_iter().chain(loader.overrides(path)).collect();
     if before != paths.iter().cloned().collect() {
         let names = |paths: Vec<&PathBuf>| paths.into_iter().map(|path| loader.files.name_of(path)).collect::<Vec<_>>().join(", ");
-        let (now, before) = (names(paths.iter().collect()), names(before.iter().collect()));
+        let now = names(paths.iter().collect());
+        let before = names(before.iter().collect());
         let words = format!(
             "like Compose, Disco reads {now}; earlier releases read {before}. Check the plan; `merge` in the import chooses the files"
         );

@@ -14,7 +14,8 @@ use std::{cell::RefCell, collections::BTreeMap};
 /// # Errors
 /// As [`EnvFiles::read`], or a value would lose a part.
 pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let (budget, named) = (SizeBudget::default(), RefCell::new(Vec::new()));
+    let budget = SizeBudget::default();
+    let named = RefCell::new(Vec::new());
     let note = |name: &str| {
         named.borrow_mut().push(name.to_owned());
         None
@@ -48,7 +49,8 @@ impl<'a> EnvFiles<'a> {
     /// # Errors
     /// A line is neither a variable nor a comment, or its value is invalid. The error message begins with the number of the line.
     pub fn read(&mut self, text: &str, is_raw: bool) -> Result<Vec<(String, String)>, String> {
-        let (mut set, mut rest) = (Vec::new(), text.trim_start());
+        let mut set = Vec::new();
+        let mut rest = text.trim_start();
         while !rest.is_empty() {
             let before = &text[..text.len() - rest.len()];
             let broken = |why: String| format!("{}: {why}", before.matches('\n').count() + 1);

@@ -159,7 +159,8 @@ fn duration_ms(text: &str) -> Option<u64> {
         ("d", 86_400_000.0),
         ("w", 604_800_000.0),
     ];
-    let (mut rest, mut ms) = (text.trim(), 0.0);
+    let mut rest = text.trim();
+    let mut ms = 0.0;
     if rest == "0" {
         return Some(0);
     }
@@ -195,9 +196,12 @@ fn size(text: &str) -> Option<u64> {
 /// Splits a command line into words as Compose does, which is not quite as a shell does: a backslash works inside double quotes, too,
 /// `$(…)` and backticks stay one word, and an operator ends the line. `None`: a quote is not closed.
 fn shell_words(line: &Text) -> Option<(Vec<Text>, Option<char>)> {
-    let (mut words, mut word) = (Vec::new(), None::<Text>);
+    let mut words = Vec::new();
+    let mut word = None::<Text>;
     // `kept` closes a `$(` or a backtick, which stay in the word.
-    let (mut quote, mut kept, mut operator) = (None, None, None);
+    let mut quote = None;
+    let mut kept = None;
+    let mut operator = None;
     let mut chars = line.text.char_indices();
     while let Some((at, c)) = chars.next() {
         let mut add = |c: char| word.get_or_insert_default().push(c.encode_utf8(&mut [0; 4]), line.variable_at(at));

@@ -7,7 +7,8 @@ const SPACES_MAX: usize = 32;
 
 /// Returns the text with these lines indented. All lines keep their numbers. `None`: there is no such line.
 pub fn continuations(text: &str) -> Option<String> {
-    let (mut result, mut rest) = (String::new(), text);
+    let mut result = String::new();
+    let mut rest = text;
     // The lines deeper than this column belong to a text without quotes, in which brackets mean nothing.
     let mut text_of = None;
     while let Some(line) = rest.split_inclusive('\n').next() {
@@ -62,7 +63,9 @@ fn value_of(line: &str) -> (usize, &str) {
 
 /// `text` begins with a bracket or a quote. Returns the position after the one that closes it.
 fn end_of(text: &str) -> Option<usize> {
-    let (mut depth, mut quote, mut begins_value) = (0_usize, None, true);
+    let mut depth = 0_usize;
+    let mut quote = None;
+    let mut begins_value = true;
     let mut bytes = text.bytes().enumerate().peekable();
     while let Some((at, byte)) = bytes.next() {
         match (byte, quote) {

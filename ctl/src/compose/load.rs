@@ -58,7 +58,8 @@ pub fn name_in(documents: &[Node], variables: &Variables, budget: &SizeBudget) -
 impl Loader<'_> {
     /// The files to merge if cluster.js names only `path`, which must be absolute.
     pub fn paths(&self, path: &Path, variables: &Variables) -> Vec<PathBuf> {
-        let (folder, Files { notes, .. }) = (path.parent().unwrap_or(path), self.files);
+        let folder = path.parent().unwrap_or(path);
+        let Files { notes, .. } = self.files;
         if let Some(list) = variables.get("COMPOSE_FILE").filter(|list| !list.is_empty()) {
             let separator = variables.get("COMPOSE_PATH_SEPARATOR").filter(|separator| !separator.is_empty()).unwrap_or(":");
             let paths: Vec<PathBuf> = list.split(separator).take(ENTRIES_MAX).map(|listed| plain_path(&folder.join(listed))).collect();
@@ -114,7 +115,8 @@ impl Loader<'_> {
     /// A file cannot be read, or one of its lines is invalid.
     pub fn with_env(&self, variables: &Variables, paths: &[PathBuf], folder: &Path) -> Result<Variables, String> {
         let known = |name: &str| variables.get(name).map(str::to_owned);
-        let (mut env, default) = (EnvFiles::new(&known, self.files.budget), [folder.join(".env")]);
+        let mut env = EnvFiles::new(&known, self.files.budget);
+        let default = [folder.join(".env")];
         for path in if paths.is_empty() { &default } else { paths } {
             let text = match self.files.text(path) {
                 // A folder `.env` is usually Python's.
@@ -153,7 +155,8 @@ impl Loader<'_> {
         else {
             return Ok(top);
         };
-        let (mut extended, mut bases) = (Vec::new(), Bases::new());
+        let mut extended = Vec::new();
+        let mut bases = Bases::new();
         for (at, service) in services.0.iter().enumerate() {
             if matches!(&service.value.value, Value::Map(own) if own.get("extends").is_some()) {
                 extended.push((at, self.extended(&service.value, services, variables, &mut bases, 0)?));

@@ -76,7 +76,8 @@ fn field(base: &mut Map, new: Entry, within: MapKind) {
         return;
     }
     let before = Node { value: std::mem::replace(&mut known.value.value, Value::Null), ..known.value.clone() };
-    let (before, after) = (long_form(name, before), long_form(name, new.value));
+    let before = long_form(name, before);
+    let after = long_form(name, new.value);
     known.value = match (before.value, after.value) {
         (Value::Map(mut fields), Value::Map(more)) => {
             let within = if PAIRS.contains(&name) { MapKind::Pairs } else { MapKind::Fields };
@@ -90,7 +91,8 @@ fn field(base: &mut Map, new: Entry, within: MapKind) {
 
 /// Joins two lists. If two entries have the same text or the same path in the container, keeps only the later one.
 fn joined(name: &str, before: Vec<Node>, more: Vec<Node>) -> Vec<Node> {
-    let (mut all, mut places) = (Vec::new(), BTreeMap::new());
+    let mut all = Vec::new();
+    let mut places = BTreeMap::new();
     for node in before.into_iter().chain(more) {
         match target_of(name, &node).map(|target| *places.entry(target).or_insert(all.len())).and_then(|at| all.get_mut(at)) {
             Some(known) => *known = node,

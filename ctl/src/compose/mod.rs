@@ -136,7 +136,8 @@ pub fn read(
     environment: BTreeMap<String, String>,
     read: ReadFile,
 ) -> Result<Stack, String> {
-    let (notes, budget) = (Warnings::default(), SizeBudget::default());
+    let notes = Warnings::default();
+    let budget = SizeBudget::default();
     let files = Files { project, read, budget: &budget, notes: &notes };
     let loader = Loader { files: &files };
     let (documents, names, variables) = open(&loader, file, reading, environment)?;
@@ -187,14 +188,15 @@ pub fn read(
     let descriptions = services.0.iter().map(|entry| (full_name(&name, &entry.name), service::description(&name, entry))).collect();
     let restart_of = |entry: &&Entry| entry.value.field("restart")?.string().ok();
     let restarts = started.iter().filter_map(restart_of).any(|restart| ["always", "unless-stopped"].contains(&&*restart));
-    let (runs_traefik, profiles) = (
-        started.iter().any(|entry| side_services::is_traefik(entry)),
-        services.0.iter().flat_map(overrides::profiles_of).flatten().collect(),
-    );
+    let runs_traefik = started.iter().any(|entry| side_services::is_traefik(entry));
+    let profiles = services.0.iter().flat_map(overrides::profiles_of).flatten().collect();
     let inactive = inactive.iter().map(|entry| full_name(&name, &entry.name)).collect();
     let services = declared.into_iter().map(|service| (full(&service), service.options)).collect();
-    let (shell_variables, outside_files) = (variables.used_of_shell(), BTreeSet::new());
-    let (file, secrets, warnings) = (file.to_owned(), secrets.into_values(), notes.into_texts());
+    let shell_variables = variables.used_of_shell();
+    let outside_files = BTreeSet::new();
+    let file = file.to_owned();
+    let secrets = secrets.into_values();
+    let warnings = notes.into_texts();
     let private_volumes = private_volumes(&top, &name);
     let mut stack = Stack {
         name,

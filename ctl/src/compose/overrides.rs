@@ -35,7 +35,8 @@ pub fn split_by_profiles<'a>(
     for service in services.0.iter().filter(|service| named.iter().any(|typed| is_meant(typed, stack, service))) {
         active.extend(profiles_of(service)?);
     }
-    let (mut started, mut others) = (Vec::new(), Vec::new());
+    let mut started = Vec::new();
+    let mut others = Vec::new();
     for service in &services.0 {
         let own = profiles_of(service)?;
         if own.is_empty() || active.iter().any(|profile| profile == "*" || own.contains(profile)) {

@@ -13,7 +13,8 @@ const ORDER: [&str; 13] =
 
 /// The module that cluster.js gets when it imports the Compose file. cluster.js passes the module's default export to `cluster.stack()`.
 pub fn module(stack: &Stack) -> String {
-    let (mut services, mut later) = (Map::new(), Map::new());
+    let mut services = Map::new();
+    let mut later = Map::new();
     for (name, mut options) in stack.services.iter().cloned() {
         // With f15b0fb3, each service with a neighbour had `links`, and scripts add to them.
         options.entry("links").or_insert(json!({}));

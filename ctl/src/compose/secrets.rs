@@ -30,7 +30,8 @@ impl Secrets {
 
     /// The name of a secret in this option whose value has more than `bytes` bytes.
     pub fn longer_than(&self, bytes: usize, option: &Value) -> Option<String> {
-        let (values, mut found) = (self.values.borrow(), None);
+        let values = self.values.borrow();
+        let mut found = None;
         secrets_below(&mut option.clone(), &mut |name| {
             if values.get(name).is_some_and(|value| value.len() > bytes) {
                 found = Some(name.clone());

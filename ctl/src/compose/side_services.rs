@@ -94,7 +94,8 @@ fn calls(service: &Entry, name: &str) -> bool {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     texts_in(service, &["environment", "command", "entrypoint"]).iter().any(|text| {
         text.match_indices(name).any(|(at, _)| {
-            let (before, after) = (&text[..at], &text[at + name.len()..]);
+            let before = &text[..at];
+            let after = &text[at + name.len()..];
             let has_port = after.strip_prefix(':').is_some_and(|port| port.starts_with(|c: char| c.is_ascii_digit()));
             !before.ends_with(is_name) && !after.starts_with(is_name) && (before.ends_with("//") || has_port)
         })

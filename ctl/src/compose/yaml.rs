@@ -311,7 +311,8 @@ impl<'a> Reader<'a> {
     }
 
     fn map(&mut self, depth: usize) -> Result<Map, String> {
-        let (mut map, mut merged) = (Map::default(), Vec::new());
+        let mut map = Map::default();
+        let mut merged = Vec::new();
         loop {
             let (event, span) = self.next()?;
             if event == Event::MappingEnd {

@@ -127,7 +127,8 @@ impl ComposeInvocation {
     }
 
     fn chosen(self, context: &Context, script: Option<&str>, has_cluster: bool) -> Result<ComposeInvocation, Failure> {
-        let (flags, imports) = (&self.flags, script.map(modules::stacks_of).unwrap_or_default());
+        let flags = &self.flags;
+        let imports = script.map(modules::stacks_of).unwrap_or_default();
         let file = match (flags.files.first(), &imports[..]) {
             (Some(file), _) => inside(context, file)?,
             (None, [(only, _)]) => only.clone(),

@@ -25,7 +25,8 @@ pub fn has_keys(path: &Path) -> bool {
 /// # Errors
 /// The path leads to the keys of this or another cluster, or to nothing.
 pub fn outside(folder: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
-    let (folder, real) = (fs::canonicalize(folder)?, fs::canonicalize(path)?);
+    let folder = fs::canonicalize(folder)?;
+    let real = fs::canonicalize(path)?;
     // `.disco` itself may be a link to a safer place.
     let is_own = fs::canonicalize(folder.join(OWN)).is_ok_and(|own| real.starts_with(own));
     if is_own || real.components().any(|part| part.as_os_str() == OWN) {

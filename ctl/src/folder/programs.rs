@@ -137,7 +137,8 @@ mod tests {
     #[test]
     fn the_architecture_is_read_from_the_file_and_not_from_its_name() {
         let dir = tempfile::tempdir().unwrap();
-        let (beside, project) = (dir.path().join("bin"), dir.path().join("project"));
+        let beside = dir.path().join("bin");
+        let project = dir.path().join("project");
         [&beside, &project].iter().for_each(|folder| std::fs::create_dir(folder).unwrap());
         std::fs::write(beside.join("discod"), elf(62)).unwrap();
         std::fs::write(beside.join("discod-aarch64"), elf(62)).unwrap();

@@ -60,7 +60,9 @@ impl Sources {
     pub fn pack(&self, top: &Path, to: &mut impl Write) -> io::Result<()> {
         let mut add = |path: &Path, about: &fs::Metadata| {
             let name = top.join(path.strip_prefix(&self.folder).unwrap_or(path));
-            let (name, mode, modified) = (name.as_os_str().as_bytes(), about.mode() & 0o7777, about.mtime().try_into().unwrap_or(0));
+            let name = name.as_os_str().as_bytes();
+            let mode = about.mode() & 0o7777;
+            let modified = about.mtime().try_into().unwrap_or(0);
             let header = Header { name, kind: Kind::Folder, mode, owner: (0, 0), modified };
             match about.file_type() {
                 _ if guard::has_keys(path) => Ok(()),
@@ -128,7 +130,8 @@ impl Sources {
         entries.sort_by_cached_key(fs::DirEntry::file_name);
         for entry in entries {
             names.push(entry.file_name().to_string_lossy().into_owned());
-            let (path, about) = (entry.path(), entry.metadata()?);
+            let path = entry.path();
+            let about = entry.metadata()?;
             let (is_ignored, may_return) = ignored.decide(names);
             let is_entered = about.is_dir() && (!is_ignored || may_return);
             let has_keys = guard::has_keys(&path);
@@ -171,7 +174,8 @@ impl Ignored {
 
     /// Whether the path is left out, and whether an exception may bring back something below it. The last line that matches decides.
     fn decide(&self, names: &[String]) -> (bool, bool) {
-        let (mut is_ignored, mut may_return) = (false, false);
+        let mut is_ignored = false;
+        let mut may_return = false;
         for (is_exception, parts) in &self.0 {
             // `reached[n]`: the first n parts match the names so far.
             let mut reached = vec![false; parts.len() + 1];

@@ -104,7 +104,8 @@ impl PackedFiles {
         let outside = outside(folder, &place).map_err(refused)?;
         found.add(place, CONTENT.into(), &about, 0)?;
         if found.bytes > LOCAL_FILES_BYTES_MAX {
-            let (bytes, max) = (size(found.bytes), size(LOCAL_FILES_BYTES_MAX));
+            let bytes = size(found.bytes);
+            let max = size(LOCAL_FILES_BYTES_MAX);
             return Err(Failure::negative(format!("{path} has {bytes}, and `disco apply` sends at most {max}"))
                 .hint("put the files into an image (`build`), or onto the node: into a volume or a folder with an absolute path"));
         }
@@ -125,7 +126,9 @@ impl PackedFiles {
         let is_empty = entries.len() == 1;
         let documents = Default::default();
         let nothing = PackedContent { image: Digest::new([0; 32]), layer: Digest::new([0; 32]) };
-        let (digests, fingerprint, layer_bytes) = (nothing, nothing.layer, 0);
+        let digests = nothing;
+        let fingerprint = nothing.layer;
+        let layer_bytes = 0;
         let mut packed =
             PackedFiles { digests, fingerprint, outside, is_folder, is_empty, left_out, private, entries, layer_bytes, documents };
         let hash = |is_exact| {
@@ -133,7 +136,8 @@ impl PackedFiles {
             let written = packed.write_layer(&mut layer, is_exact);
             written.map(|()| layer).map_err(|error| Failure::negative(format!("cannot pack {path}")).caused_by(&error))
         };
-        let (layer, fingerprint) = (hash(true)?, hash(false)?.digest());
+        let layer = hash(true)?;
+        let fingerprint = hash(false)?.digest();
         packed.fingerprint = fingerprint;
         packed.layer_bytes = layer.bytes;
         packed.describe(layer.digest());
@@ -250,7 +254,9 @@ impl Found {
         let failed = |error: io::Error| unreadable(&path, &error);
         let refuse = |why: String| Err(Failure::negative(format!("cannot send {}", path.display())).because(why));
         let mode = about.permissions().mode() & 0o7777;
-        let (kind, owner, modified) = (about.file_type(), owner_of(about), about.mtime().clamp(0, TIME_MAX).cast_unsigned());
+        let kind = about.file_type();
+        let owner = owner_of(about);
+        let modified = about.mtime().clamp(0, TIME_MAX).cast_unsigned();
         if depth == LAYER_DEPTH_MAX {
             return refuse(format!("folders are nested more than {LAYER_DEPTH_MAX} levels deep"));
         }

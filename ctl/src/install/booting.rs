@@ -33,7 +33,8 @@ impl server::Handler for Login {
 
 /// Connects to a server that treats one login after the other in these ways. Returns the client's error.
 fn connect(logins: &'static [Login], time_limit: Duration) -> SshError {
-    let (key, folder) = (HostKey::new(), tempfile::tempdir().expect("a temporary folder"));
+    let key = HostKey::new();
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join("key");
     std::fs::write(&file, &key.private).expect("this test made the folder");
     let keys = vec![PrivateKey::from_openssh(&key.private).expect("OpenSSH's format")];
@@ -49,7 +50,8 @@ fn connect(logins: &'static [Login], time_limit: Duration) -> SshError {
         });
         port
     }));
-    let (trust, keys) = (HostKeySource::Given(vec![key.public]), Keys { file: Some(file), ..Keys::default() });
+    let trust = HostKeySource::Given(vec![key.public]);
+    let keys = Keys { file: Some(file), ..Keys::default() };
     let target = SshTarget { host: "127.0.0.1".into(), port, user: "ubuntu".into(), trust, keys, through: None };
     smol::block_on(Machine::connect(target, time_limit)).err().expect("the server lets nobody in")
 }

@@ -67,7 +67,9 @@ fn lists_host(hosts: &str, name: &str) -> bool {
 /// `*` matches any number of characters, and `?` matches one. After a mismatch, only the last `*` is tried again, so matching is fast even
 /// if the pattern has many stars.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
-    let (mut p, mut n, mut star) = (0, 0, None);
+    let mut p = 0;
+    let mut n = 0;
+    let mut star = None;
     while n < name.len() {
         match pattern.get(p) {
             Some(b'*') => {

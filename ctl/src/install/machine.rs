@@ -144,7 +144,10 @@ impl Machine {
             session.run("find out the machine's type", &format!("uname -s; uname -m; id -u; {}", root::PROBE), Vec::new(), QUICK).await?;
         let mut lines = output.stdout.lines();
         let mut line = || lines.next().unwrap_or_default().trim().to_owned();
-        let (system, arch, uid, way) = (line(), line(), line(), line());
+        let system = line();
+        let arch = line();
+        let uid = line();
+        let way = line();
         let refuse = |why: String| SshError::Command { machine: session.machine.clone(), what: "install".into(), why };
         if system != "Linux" {
             return Err(refuse(format!(
@@ -323,7 +326,8 @@ impl Machine {
 
     /// Runs a script that is too long for a command line.
     async fn as_root_by_stdin(&self, what: &str, script: String, limit: Duration) -> Result<String, SshError> {
-        let (shell, input) = (format!("{}sh -s", self.root.prefix()), [self.root.input(), script.as_bytes()].concat());
+        let shell = format!("{}sh -s", self.root.prefix());
+        let input = [self.root.input(), script.as_bytes()].concat();
         self.done(what, self.session.run(what, &shell, input, limit).await?)
     }
 

@@ -22,7 +22,8 @@ impl Proxy {
         let failed = |why: std::io::Error| SshError::Proxy { machine: machine.to_owned(), command: shown.clone(), why: why.to_string() };
         let (own, its) = Pipe::pair().map_err(failed)?;
         own.set_nonblocking(true).map_err(failed)?;
-        let (input, output) = (OwnedFd::from(its.try_clone().map_err(failed)?), OwnedFd::from(its));
+        let input = OwnedFd::from(its.try_clone().map_err(failed)?);
+        let output = OwnedFd::from(its);
         let (program, arguments) = command.split_first().expect("a command begins with its program");
         let process = Command::new(program).args(arguments).stdin(input).stdout(output).stderr(Stdio::piped()).spawn().map_err(failed)?;
         let stream = UnixStream::from_std(own).map_err(failed)?;

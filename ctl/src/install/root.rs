@@ -57,7 +57,8 @@ impl Root {
 }
 
 async fn ask_for_password(session: &Session) -> Result<Root, SshError> {
-    let (mut known, machine) = (PASSWORDS.lock().await, session.machine.clone());
+    let mut known = PASSWORDS.lock().await;
+    let machine = session.machine.clone();
     if let Some(password) = known.get(&machine) {
         return Ok(Root::SudoWith(password.clone()));
     }

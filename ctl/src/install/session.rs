@@ -73,7 +73,9 @@ impl Session {
     /// The connection is lost, or `limit` is exceeded. A command that fails does not cause an error: the caller must check
     /// [`Output::code`].
     pub async fn run(&self, what: &str, command: &str, stdin: Vec<u8>, limit: Duration) -> Result<Output, SshError> {
-        let (session, command, what) = (self.clone(), command.to_owned(), what.to_owned());
+        let session = self.clone();
+        let command = command.to_owned();
+        let what = what.to_owned();
         on_tokio(async move {
             let ran = timeout(limit, session.run_here(&command, stdin)).await;
             ran.map_err(|_| SshError::Slow { machine: session.machine.clone(), what, seconds: limit.as_secs() })?
@@ -94,7 +96,10 @@ impl Session {
             }
             std::future::pending::<()>().await;
         };
-        let (mut stdout, mut stderr, mut code, mut signal) = (Vec::new(), Vec::new(), None, false);
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
+        let mut code = None;
+        let mut signal = false;
         let keep = |into: &mut Vec<u8>, data: &[u8]| {
             let room = OUTPUT_BYTES_MAX.saturating_sub(into.len());
             into.extend_from_slice(&data[..data.len().min(room)]);

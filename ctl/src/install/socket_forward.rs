@@ -92,7 +92,8 @@ impl Drop for SocketForward {
 async fn copy(session: Session, command: String, input: Vec<u8>, mut stream: UnixStream) -> Option<()> {
     let channel = session.handle().channel_open_session().await.ok()?;
     channel.exec(false, shell::command_line(&command)).await.ok()?;
-    let (mut remote, mut greeting) = (channel.into_stream(), Vec::new());
+    let mut remote = channel.into_stream();
+    let mut greeting = Vec::new();
     remote.write_all(&input).await.ok()?;
     while !greeting.ends_with(shell::MARK.as_bytes()) {
         greeting.drain(..greeting.len().saturating_sub(shell::MARK.len()));

@@ -49,7 +49,8 @@ impl HostConfig {
             Err(_) => {
                 let user = user.map_or_else(|| std::env::var("USER").unwrap_or_else(|_| "root".into()), str::to_owned);
                 let port = port.unwrap_or(22);
-                let (agent, identity_files) = (Keys::agent_of_environment(), Keys::usual_files());
+                let agent = Keys::agent_of_environment();
+                let identity_files = Keys::usual_files();
                 Ok(HostConfig { host: address.to_owned(), port, user, identity_files, agent, ..HostConfig::default() })
             }
         }
@@ -83,7 +84,8 @@ fn own_files() -> Vec<String> {
 /// Reads the output of `ssh -G`: lines with a keyword in lowercase letters and its value.
 fn parse(text: &str, address: &str, own_files: &[String]) -> Result<HostConfig, String> {
     let mut config = HostConfig { port: 22, agent: Keys::agent_of_environment(), ..HostConfig::default() };
-    let (mut jump, mut command) = (None, None);
+    let mut jump = None;
+    let mut command = None;
     for (keyword, value) in text.lines().filter_map(|line| line.split_once(' ')) {
         match keyword {
             "hostname" => config.host = value.to_owned(),
@@ -146,7 +148,8 @@ fn jump_command(jumps: &str, config: &HostConfig, own_files: &[String]) -> Vec<S
 
 /// Replaces the tokens in a `ProxyCommand` (ssh_config(5), "TOKENS").
 fn filled(command: &str, address: &str, config: &HostConfig) -> Result<String, String> {
-    let (mut text, mut letters) = (String::new(), command.chars());
+    let mut text = String::new();
+    let mut letters = command.chars();
     while let Some(letter) = letters.next() {
         if letter != '%' {
             text.push(letter);

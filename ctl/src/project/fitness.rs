@@ -99,7 +99,8 @@ impl MachineFacts {
             warn("memory_low", format!("{name} has only {} of memory left", size(free)), "run fewer programs there, or add memory");
         }
         if self.ahead_ms.unsigned_abs() >= CLOCK_OFF_MAX_MS {
-            let (by, direction) = (rough(self.ahead_ms.unsigned_abs()), if self.ahead_ms > 0 { "ahead of" } else { "behind" });
+            let by = rough(self.ahead_ms.unsigned_abs());
+            let direction = if self.ahead_ms > 0 { "ahead of" } else { "behind" };
             let remedy = "run `timedatectl set-ntp true` on the machine whose clock is wrong: certificates depend on the time";
             warn("clock_differs", format!("the clock of {name} is {by} {direction} this machine's clock"), remedy);
         }

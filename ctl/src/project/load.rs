@@ -28,7 +28,8 @@ const KEEPS: &str =
 pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> {
     let project = modules::project(&folder.context)?;
     let Some(status) = folder.status_if_any().await.map_err(|failure| failure.inside("cannot load cluster.js"))? else { return Ok(()) };
-    let (runs_modules, pushed) = (rollout::script_of(&status, &project).version != 0, folder.context.pushed()?);
+    let runs_modules = rollout::script_of(&status, &project).version != 0;
+    let pushed = folder.context.pushed()?;
     // After a takeover or a restore, the cluster runs services that this folder did not send. The user must see the difference before
     // `disco` replaces these services.
     let mut is_new = !runs_modules || pushed.as_deref() != Some(modules.digest().as_str());
@@ -54,7 +55,8 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
 /// # Errors
 /// The script fails, or an image or a file is missing or refused.
 pub async fn send_local(folder: &mut Folder, project: &ProjectName, modules: &mut Modules) -> Result<v1::PlanReply, Failure> {
-    let (context, out) = (folder.context.clone(), folder.out);
+    let context = folder.context.clone();
+    let out = folder.out;
     let client = folder.cluster_client()?;
     let cannot = |error: CallError| error.failure("the cluster cannot run cluster.js");
     let mut planned = client.plan(modules.request(project)).await.map_err(cannot)?;

@@ -387,7 +387,8 @@ impl Project {
     /// client.js names a different cluster or provider than before, or a file cannot be written.
     pub fn take_options(&mut self, options: &Options) -> Result<(), Failure> {
         if let Some(site) = self.settled.as_ref().filter(|site| site.cluster.provider != options.provider) {
-            let (was, is) = (&site.cluster.provider, &options.provider);
+            let was = &site.cluster.provider;
+            let is = &options.provider;
             return Err(Failure::error(format!("this folder's cluster is on the {was} provider, but client.js says {is}"))
                 .hint("a cluster cannot change its provider; end it first with `disco destroy`"));
         }

@@ -89,7 +89,8 @@ impl Project {
 
     /// A mount keeps its files if the bucket has them whole. Otherwise it takes equal files of this folder.
     fn adopt_files(&self, backup: &mut ClusterBackup, stored: Option<&StoredImages>) {
-        let (own, mut checked) = (modules::project(&self.context).ok(), BTreeMap::new());
+        let own = modules::project(&self.context).ok();
+        let mut checked = BTreeMap::new();
         let mut is_whole = |image| *checked.entry(image).or_insert_with(|| stored.is_some_and(|stored| stored.is_whole(image)));
         let pushed = backup.state.images.clone();
         backup.adopt_files(|service, mount| {

@@ -77,7 +77,8 @@ pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
 }
 
 async fn end_all(project: &mut Project) -> Result<Vec<String>, Failure> {
-    let (progress, kind) = (project.progress, project.kind()?);
+    let progress = project.progress;
+    let kind = project.kind()?;
     if kind.is_gone(project)? {
         return Ok(Vec::new());
     }

@@ -58,7 +58,8 @@ impl Project {
     /// # Errors
     /// The user does not agree, or client.js describes a cluster with another name.
     pub async fn agree_to_take_over(&mut self, stranger: &ForeignCluster) -> Result<ClusterFile, Failure> {
-        let (id, own) = (stranger.id, self.settled()?.cluster.clone());
+        let id = stranger.id;
+        let own = self.settled()?.cluster.clone();
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
         let shown = format!("`{}` ({id})", plain(&name));
         let found = Failure::negative(format!("{} of another cluster, {shown}", stranger.machines));

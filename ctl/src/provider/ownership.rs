@@ -108,7 +108,8 @@ mod tests {
             configured: true,
             ..ExistingInstall::default()
         };
-        let (by_address, by_name) = (entry("10.0.0.12"), entry("pi2.local"));
+        let by_address = entry("10.0.0.12");
+        let by_name = entry("pi2.local");
         let known = |entry: &Entry, found: &ExistingInstall| known_elsewhere(&nodes, entry, found).map(|node| node.name.as_str());
         assert_eq!(known(&by_name, &has(Some("2"), "10.0.0.12:5080")), Some("n2"), "the host has the identity of n2");
         assert_eq!(known(&by_name, &has(None, "10.0.0.12:5080")), Some("n2"), "the node is joining");

@@ -83,7 +83,9 @@ mod tests {
     fn sample() -> v1::Status {
         let mut web = samples::service("web", 2, "going", &[("running", 2, true), ("failed", 2, true)]);
         (web.tasks[1].exit_code, web.tasks[1].last_error) = (Some(3), "no luck".into());
-        let (name, digest, used_by) = ("app:latest".into(), "sha256:00".into(), vec!["web".into()]);
+        let name = "app:latest".into();
+        let digest = "sha256:00".into();
+        let used_by = vec!["web".into()];
         v1::Status {
             services: vec![web],
             images: vec![v1::PushedImage { name, digest, bytes: 1 << 20, pushed_ms: 3_000, used_by }],

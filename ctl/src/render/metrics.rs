@@ -140,7 +140,8 @@ impl Page {
         help: &str,
         samples: impl IntoIterator<Item = ([(&'static str, L); N], V)>,
     ) {
-        let (text, kind) = (&mut self.0, if name.ends_with("_total") { "counter" } else { "gauge" });
+        let text = &mut self.0;
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         for (number, (labels, value)) in samples.into_iter().enumerate() {
             if number == 0 {
                 let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");

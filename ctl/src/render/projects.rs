@@ -12,7 +12,8 @@ pub fn table(status: &v1::Status, paint: Paint) -> String {
     let mut table = Table::new(&["PROJECT", "SERVICES", "KEYS", "VERSION", "NOTE"]);
     for project in &status.projects {
         let services = status.services.iter().filter(|service| ProjectName::of(&service.name).name() == project.name).count();
-        let (name, services) = (name(project), services.to_string());
+        let name = name(project);
+        let services = services.to_string();
         let failed = project.failed.as_ref().map(|failed| format!("version {} failed", failed.number)).unwrap_or_default();
         let note = project.error.lines().next().unwrap_or(&failed);
         table.row(&[&name, &services, &project.keys.to_string(), &super::services::number(project.number), note]);

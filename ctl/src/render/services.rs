@@ -198,7 +198,8 @@ fn tasks(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String {
     let mut table = Table::new(&["TASK", "NODE", "STATE", "VERSION", "PID", "PORTS", "RESTARTS", "NOTE"]);
     for task in &service.tasks {
         let number = |n: u32| if n == 0 { "-".to_owned() } else { n.to_string() };
-        let (version, pid) = (if task.version == service.version { "current" } else { "earlier" }, number(task.pid));
+        let version = if task.version == service.version { "current" } else { "earlier" };
+        let pid = number(task.pid);
         table.row(&[
             &task.id,
             name_of(&task.node, nodes),

@@ -253,7 +253,8 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
     lines.push(("age", age(now_ms, volume.made_ms)));
     lines.push(("used by", if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") }));
     if let Some(copies) = newest(volume) {
-        let (age, node) = (age(now_ms, copies.at_ms), keeper_of(copies, status));
+        let age = age(now_ms, copies.at_ms);
+        let node = keeper_of(copies, status);
         lines.push(("newest backup", format!("{age} ago on {node}, {}; snapshot {}", size(copies.bytes), copies.snapshot)));
     }
     let grows =

@@ -74,7 +74,8 @@ impl Ops {
                 Ok(json::services_of(&status(&mut project).await?, &own).into())
             }
             "cluster.usage" => {
-                let (own, client) = (modules::project(&project.context)?, project.cluster_client()?);
+                let own = modules::project(&project.context)?;
+                let client = project.cluster_client()?;
                 proto::wire::usage::of_project(&own, async || client.usage().await).await.map_err(|e| e.failure("cannot measure the usage"))
             }
             "key.get" | "key.set" | "key.delete" => key(&mut project, op, args).await,

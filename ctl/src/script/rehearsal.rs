@@ -123,7 +123,8 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
     let most = proto::with_timeout(SILENT_MAX, nodes_max(context)).await.flatten();
     if out.json {
         let findings = found.findings.iter().map(|finding| {
-            let (message, hint) = (finding.failure.in_one_line(), finding.failure.remedy());
+            let message = finding.failure.in_one_line();
+            let hint = finding.failure.remedy();
             json!({ "code": finding.code, "stops": finding.stops, "message": message, "hint": hint })
         });
         let mut plan = json!({ "cluster": options.name, "provider": options.provider, "nodes": asked.nodes });

@@ -53,7 +53,10 @@ fn fit(blocks: Vec<String>, expendable: &[ShrinkableBlock], rows: usize, columns
 
 /// Truncates a line to `columns` characters. Colour codes do not count towards the width.
 pub(super) fn cut(line: &str, columns: usize) -> String {
-    let (mut text, mut width, mut in_code, mut has_colour) = (String::new(), 0, false, false);
+    let mut text = String::new();
+    let mut width = 0;
+    let mut in_code = false;
+    let mut has_colour = false;
     // Where the last visible character begins.
     let mut last = 0;
     for c in line.chars() {

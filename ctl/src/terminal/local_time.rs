@@ -46,7 +46,8 @@ pub fn zone(at_ms: u64) -> UtcOffset {
 /// `2026-12-22 14:30:05.123`
 pub fn written(at_ms: u64, zone: UtcOffset) -> String {
     let at = at(at_ms, zone);
-    let (date, time) = (at.date(), at.time());
+    let date = at.date();
+    let time = at.time();
     format!("{date} {:02}:{:02}:{:02}.{:03}", time.hour(), time.minute(), time.second(), time.millisecond())
 }
 

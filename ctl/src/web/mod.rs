@@ -130,7 +130,8 @@ pub mod tests {
         let listener = listen(([127, 0, 0, 1], 0).into()).expect("a port is free");
         let port = listener.get_ref().local_addr().expect("it is bound").port();
         let asked = smol::unblock(move || client(port));
-        let (spawner, handler) = (Spawner(executor.clone()), Arc::new(handler));
+        let spawner = Spawner(executor.clone());
+        let handler = Arc::new(handler);
         let serving = async {
             serve(listener, &spawner, handler).await;
             unreachable!("it serves until it is dropped")

@@ -9,7 +9,8 @@ fn plans_problems_notes_and_errors_have_codes() {
     let project = Project::new();
     let run = |args: &[&str]| {
         let output = project.disco(&[args, &["--json"]].concat());
-        let (printed, said) = (text(&output.stdout), text(&output.stderr));
+        let printed = text(&output.stdout);
+        let said = text(&output.stderr);
         let line = said.lines().last().unwrap_or_default();
         let json: Value = serde_json::from_str(if printed.is_empty() { line } else { &printed }).unwrap_or_else(|_| panic!("{output:?}"));
         assert_eq!(printed.is_empty(), json.get("error").is_some(), "errors, and only errors, are on stderr: {output:?}");

@@ -300,8 +300,10 @@ fn answer(project: &Project, command: &str, answer: &str) -> String {
     let mut terminal = Command::new("script");
     terminal.args(["-qec", &format!("{} --dir {} {command}", testkit::programs::disco().display(), project.path().display()), "/dev/null"]);
     let mut child = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("util-linux is installed");
-    let (mut stdin, mut stdout) = (child.stdin.take().expect("the stream is a pipe"), child.stdout.take().expect("the stream is a pipe"));
-    let (mut shown, mut byte) = (Vec::new(), [0]);
+    let mut stdin = child.stdin.take().expect("the stream is a pipe");
+    let mut stdout = child.stdout.take().expect("the stream is a pipe");
+    let mut shown = Vec::new();
+    let mut byte = [0];
     while !shown.ends_with(b": ") {
         assert_eq!(stdout.read(&mut byte).expect("it can be read"), 1, "`disco` asked no question: {}", text(&shown));
         shown.push(byte[0]);

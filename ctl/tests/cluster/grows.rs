@@ -65,7 +65,8 @@ fn scale_alone_grows_a_cluster_from_one_to_five_and_back_to_one() {
         for _ in 0..deaths {
             let three_vote = || project.status().is_some_and(|status| status["cluster"]["voters"].as_u64() >= Some(3));
             wait_until(SOON, "three voters", three_vote, || project.tell());
-            let (moment, since) = (Duration::from_millis(chance.below(400)), Instant::now());
+            let moment = Duration::from_millis(chance.below(400));
+            let since = Instant::now();
             wait_until(moment + SOON, "the moment of the kill", || since.elapsed() >= moment, String::new);
             let running = project.running();
             let (instance, pid) = &running[chance.below(running.len() as u64) as usize];
@@ -106,7 +107,8 @@ fn a_node_that_a_person_adds_to_a_full_cluster_ends_no_machine() {
     let project = Project::new();
     project.ok(&["bootstrap", "--yes"]);
     project.wait_for_managers(3, SOON);
-    let (before, folder) = (project.running(), tempfile::tempdir().expect("a temporary folder"));
+    let before = project.running();
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let token = project.ok(&["token", "create", "--role", "worker"]);
     let pid = std::process::id();
     let address = format!("127.63.{}.{}:5080", pid / 250 % 250, pid % 250 + 1);

@@ -82,9 +82,12 @@ struct Visitors {
 
 impl Visitors {
     fn start(ingresses: &[String]) -> Visitors {
-        let (stop, answers) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let answers = Arc::new(AtomicUsize::new(0));
         let visitor = |first: usize| {
-            let (ingresses, stop, answers) = (ingresses.to_vec(), stop.clone(), answers.clone());
+            let ingresses = ingresses.to_vec();
+            let stop = stop.clone();
+            let answers = answers.clone();
             thread::spawn(move || {
                 let mut failed = Vec::new();
                 for turn in first.. {
@@ -223,7 +226,8 @@ fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
     let named = |list: &serde_json::Value, key: &str| {
         list.as_array().and_then(|all| all.iter().find(|node| node[key] == "n3")).cloned().expect("the cluster has three nodes")
     };
-    let (victim, its_ports) = (named(&status["nodes"], "name"), named(&status["public"]["nodes"], "node"));
+    let victim = named(&status["nodes"], "name");
+    let its_ports = named(&status["public"]["nodes"], "node");
     let host = victim["address"].as_str().and_then(|address| address.split(':').next()).expect("a node has an address");
     let ingresses: Vec<String> = ingresses(&project).into_iter().filter(|ingress| its_ports["http"] != **ingress).collect();
     let running = || project.tasks("hello").into_iter().filter(|task| task.state == "running").collect::<Vec<_>>();

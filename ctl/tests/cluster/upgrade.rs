@@ -57,7 +57,8 @@ fn digest(path: &Path) -> String {
 }
 
 fn all_run(project: &Project, program: &Path) {
-    let (wanted, programs) = (digest(program), programs(project));
+    let wanted = digest(program);
+    let programs = programs(project);
     assert!(programs.len() == 3 && programs.values().all(|runs| *runs == wanted), "three nodes must run {wanted}: {programs:?}");
 }
 
@@ -71,7 +72,8 @@ struct Writers {
 impl Writers {
     fn start(project: &Project) -> Writers {
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, sockets) = (stop.clone(), project.instances().iter().map(|folder| folder.join("data/control.sock")).collect());
+        let stopped = stop.clone();
+        let sockets = project.instances().iter().map(|folder| folder.join("data/control.sock")).collect();
         let sockets: Vec<PathBuf> = sockets;
         let thread = std::thread::spawn(move || {
             on_executor(async |spawner| {
@@ -152,7 +154,8 @@ fn tasks(project: &Project) -> Vec<u32> {
 #[test]
 fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (older, newer) = (variant(folder.path(), "older"), variant(folder.path(), "same"));
+    let older = variant(folder.path(), "older");
+    let newer = variant(folder.path(), "same");
     let project = cluster(&older);
     wait_until(READY, "the service's tasks", || tasks(&project).len() == 3, || project.tell());
     let before = tasks(&project);
@@ -215,7 +218,8 @@ fn a_node_returns_to_its_former_program_if_the_new_one_crashes_hangs_or_computes
 #[test]
 fn an_interrupted_upgrade_can_be_continued_or_undone() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (older, newer) = (variant(folder.path(), "older"), variant(folder.path(), "same"));
+    let older = variant(folder.path(), "older");
+    let newer = variant(folder.path(), "same");
     let project = cluster(&older);
     let interrupt = || {
         let mut upgrade = project.spawn(&["upgrade", "--within", "10m", &newer.to_string_lossy()]);
@@ -287,7 +291,8 @@ fn a_release_without_upgrades_can_be_replaced_manually_while_clients_write() {
     assert!(made.expect("the program was built").success());
     project.wait_for_managers(3, READY);
     wait_until(READY, "the service's tasks", || tasks(&project).len() == 3, || project.tell());
-    let (running, new) = (tasks(&project), testkit::programs::discod());
+    let running = tasks(&project);
+    let new = testkit::programs::discod();
     let writers = Writers::start(&project);
     let leader = project.leader_instance().expect("the cluster has a leader");
     let mut instances: Vec<String> = project.running().into_iter().map(|(instance, _)| instance).collect();

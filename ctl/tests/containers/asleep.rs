@@ -89,7 +89,8 @@ fn until_in(project: &Project, state: &str, services: &[&str]) {
 
 /// Where a node without a task of the service takes visitors.
 fn other_door(project: &Project, service: &str) -> String {
-    let (status, node) = (project.status().expect("the cluster answers"), project.tasks(service).remove(0).node);
+    let status = project.status().expect("the cluster answers");
+    let node = project.tasks(service).remove(0).node;
     let other = status["nodes"].as_array().into_iter().flatten().find(|other| other["id"] != *node).expect("there are three");
     let door = status["public"]["nodes"].as_array().into_iter().flatten().find(|door| door["node"] == other["name"]);
     door.and_then(|door| door["http"].as_str()).expect("it takes visitors").to_owned()
@@ -103,7 +104,8 @@ fn signal(name: &str, pids: &[u32]) {
 fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
     let (project, doors) = cluster(PAIR);
     until_in(&project, "asleep", &["web", "db", "lone"]);
-    let (web, db) = (project.tasks("web").remove(0), project.tasks("db").remove(0));
+    let web = project.tasks("web").remove(0);
+    let db = project.tasks("db").remove(0);
     assert_ne!(web.node, db.node);
     project.ok(&["apply", "--yes"]);
     assert_eq!(project.ok(&["status"]).matches("asleep").count(), 3);
@@ -115,10 +117,12 @@ fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
         let volume: Value = serde_json::from_str(&project.ok(&["volume", "inspect", volume, "--json"])).expect("the output is JSON");
         volume["path"].as_str().expect("a path").into()
     };
-    let (data, ends) = (folder("data"), folder("ends") + "/ends");
+    let data = folder("data");
+    let ends = folder("ends") + "/ends";
 
     // Only the node of `lone` keeps its daemon, so nobody leads.
-    let (host, door) = (project.tasks("lone").remove(0).address, other_door(&project, "lone"));
+    let host = project.tasks("lone").remove(0).address;
+    let door = other_door(&project, "lone");
     let own = name(&project.instance_at(&host));
     let others: Vec<u32> = project.running().into_iter().filter(|(instance, _)| *instance != own).map(|(_, pid)| pid).collect();
     signal("-STOP", &others);

@@ -59,7 +59,8 @@ fn a_compose_file_runs_without_changes() {
     project.write("cluster.js", &written);
 
     let planned = project.disco(&["plan"]);
-    let (difference, words) = (text(&planned.stdout), text(&planned.stderr));
+    let difference = text(&planned.stdout);
+    let words = text(&planned.stderr);
     assert!(difference.contains("+ service shop-web") && !difference.contains("hunter2"), "{difference}{words}");
     assert!(words.contains("warning: compose.yaml:12: `cpuset` of `web` has no effect"), "{words}");
     project.ok(&["apply", "--yes"]);

@@ -135,7 +135,8 @@ fn a_silent_node_costs_no_new_connection(project: &Project) {
     let cable = PulledCable::of(&address, project.processes_of(&address));
     wait_until(SOON, "the idle connection to end", || after("idle.ended", cut_at).is_some(), String::new);
     wait_until(SOON, "the caller to reach `two` again", || after("two", cut_at + 1.0).is_some(), String::new);
-    let (reset, failed) = (after("idle.ended", cut_at).expect("it has ended"), after("two.failed", cut_at));
+    let reset = after("idle.ended", cut_at).expect("it has ended");
+    let failed = after("two.failed", cut_at);
     println!(
         "silent node: an idle connection ended after {reset:.2} s; `two` was not reached for {:.2} s",
         longest_gap(caller, "two", cut_at)

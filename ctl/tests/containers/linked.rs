@@ -30,7 +30,8 @@ fn archive(folder: &Path) -> PathBuf {
         let packed = Command::new("tar").arg("-cf").arg(to).arg("-C").arg(from).arg(".").status();
         assert!(packed.is_ok_and(|status| status.success()), "tar failed to pack {}", from.display());
     };
-    let (root, image) = (folder.join("root"), folder.join("image"));
+    let root = folder.join("root");
+    let image = folder.join("image");
     fs::create_dir_all(root.join("bin")).and_then(|()| fs::create_dir(&image)).expect("this test made the folder");
     fs::copy("/bin/busybox", root.join("bin/busybox")).expect("this test needs the package busybox-static");
     for program in ["sh", "nc", "httpd", "sleep", "id", "setsid", "pidof"] {

@@ -99,7 +99,8 @@ fn a_pushed_image_runs_although_the_node_that_got_it_is_gone() {
     declare(&project, "");
     project.ok(&["apply", "--yes"]);
     // An OCI layout may be a folder.
-    let (layout, image) = (folder.path().join("layout"), folder.path().join("one/image"));
+    let layout = folder.path().join("layout");
+    let image = folder.path().join("one/image");
     fs::create_dir_all(layout.join("blobs/sha256")).expect("this test made the folder");
     let blob = |bytes: Vec<u8>| {
         let digest = hex::encode(sha256(&bytes));

@@ -120,9 +120,11 @@ impl Load {
     }
 
     fn repeat(&mut self, address: &str, mut request: impl FnMut(&str) -> io::Result<()> + Send + 'static) {
-        let (stop, address) = (self.stop.clone(), address.to_owned());
+        let stop = self.stop.clone();
+        let address = address.to_owned();
         self.threads.push(thread::spawn(move || {
-            let (mut count, mut failures) = (0, Vec::new());
+            let mut count = 0;
+            let mut failures = Vec::new();
             while !stop.load(Relaxed) {
                 count += 1;
                 failures.extend(request(&address).err().map(|error| format!("{address}, request {count}: {error}")));
@@ -193,7 +195,8 @@ fn whole_rows(folder: &Path, noise: &[u8]) -> usize {
 fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let before = PathBuf::from(std::env::var_os("DISCO_BEFORE").expect("DISCO_BEFORE must name the folder of `scripts/released`"));
-    let (older, newer) = (before.join("discod"), variant(folder.path(), "same"));
+    let older = before.join("discod");
+    let newer = variant(folder.path(), "same");
     let project = Project::new();
     let released = |arguments: &[&str]| {
         let output = Command::new(before.join("disco")).arg("--dir").arg(project.path()).args(arguments).output().expect("disco starts");
@@ -240,7 +243,8 @@ fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
         assert!(output.status.success(), "{}", project.tell());
     };
 
-    let (load, mut held) = (Load::start(&ingresses, &fronts), hold());
+    let load = Load::start(&ingresses, &fronts);
+    let mut held = hold();
     upgrade(&variant(folder.path(), "forwards-nothing").to_string_lossy());
     wait_until_named(&project, "failed");
     upgrade(&newer.to_string_lossy());

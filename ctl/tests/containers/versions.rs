@@ -28,7 +28,8 @@ services:
 
 #[test]
 fn a_rollback_brings_back_the_image_the_files_and_the_secrets_of_an_apply() {
-    let (project, folder) = (Project::new(), tempfile::tempdir().expect("a temporary folder"));
+    let project = Project::new();
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let edit = |word: &str| {
         fs::copy(archive(folder.path(), word), project.path().join("app.tar")).expect("the folder is writable");
         project.write(".env", &format!("PASSWORD={word}\n"));

@@ -131,13 +131,15 @@ impl Project {
         let step = || {
             // One request only, so that the command does not get far during a look.
             let state = self.ask("/state");
-            let (counts, rules) = (KINDS.map(|kind| state[kind].as_array().map(Vec::len)), &state["firewalls"][0]["rules"]);
+            let counts = KINDS.map(|kind| state[kind].as_array().map(Vec::len));
+            let rules = &state["firewalls"][0]["rules"];
             // Each interrupted exchange of the host key adds another key, but is the same step.
             let mut notes: Value = serde_json::from_str(&self.read(".disco/script.json")).unwrap_or_default();
             notes["pinned"] = json!(notes["pinned"].get(1).is_some());
             format!("{counts:?} {rules} {notes} {}", self.read(".disco/admin.crt"))
         };
-        let (began, mut steps) = (Instant::now(), BTreeSet::from([step()]));
+        let began = Instant::now();
+        let mut steps = BTreeSet::from([step()]);
         loop {
             let mut child = self.command(args).stdout(Stdio::null()).spawn().expect("disco starts");
             while !steps.insert(step()) {

@@ -21,7 +21,9 @@ const SMALL_FILES: usize = 5_000;
 
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let cluster = Cluster::bootstrap(bin_dir)?;
-    let (leader, data, megabytes) = (cluster.leader()?, cluster.dir().join("data"), repeated("DISCO_MEGABYTES", MEGABYTES_IN_CI));
+    let leader = cluster.leader()?;
+    let data = cluster.dir().join("data");
+    let megabytes = repeated("DISCO_MEGABYTES", MEGABYTES_IN_CI);
     fill(&data, megabytes as u64).map_err(|error| file_error("fill", &data, &error))?;
     cluster.disco(&["volume", "import", "data", "./data", "--node", &leader.id])?;
     at_rest(&cluster)?;

@@ -51,7 +51,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
         let Some(node_measurements) = node_measurements else { continue };
         measured.growth = growth(&node_measurements);
         let mb: Vec<String> = node_measurements.iter().map(|bytes| format!("{:.3}", *bytes as f64 / 1e6)).collect();
-        let (took, mb) = (took.as_secs_f64(), mb.join(", "));
+        let took = took.as_secs_f64();
+        let mb = mb.join(", ");
         let note = format!(
             "{cycles} nodes joined and left in {took:.0} s; anonymous memory at rest, first measured after {warm_up} of them: {mb} MB"
         );

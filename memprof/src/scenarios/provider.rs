@@ -9,7 +9,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     cluster.disco(&["bootstrap", "--yes"])?;
     cluster.wait_for("its one node", |now| now.has_ready(1))?;
     let first = cluster.leader()?;
-    let (instance, host) = (first.instance.clone().unwrap_or_default(), first.address.split(':').next().unwrap_or_default());
+    let instance = first.instance.clone().unwrap_or_default();
+    let host = first.address.split(':').next().unwrap_or_default();
     // The comment gives the script the size of a real one.
     let text = format!(
         "export function list({{ cluster }}) {{ console.log('listed'); \

@@ -62,7 +62,8 @@ fn visit(address: &str) -> io::Result<TcpStream> {
     let mut connection = TcpStream::connect(address)?;
     connection.set_read_timeout(Some(ANSWER_MAX))?;
     connection.write_all(b"GET / HTTP/1.1\r\nHost: example.org\r\n\r\n")?;
-    let (mut answer, mut buffer) = (Vec::new(), [0; 512]);
+    let mut answer = Vec::new();
+    let mut buffer = [0; 512];
     while !answer.ends_with(b"hello") {
         match connection.read(&mut buffer)? {
             0 => return Err(io::Error::other(String::from_utf8_lossy(&answer).into_owned())),

@@ -26,7 +26,8 @@ impl Port {
     /// Returns the connections that the port closed, or `full` if there was no place for the connection `name`.
     fn step(&mut self, at_ms: u64, name: &str, action: &str) -> String {
         let now = self.start + Duration::from_millis(at_ms);
-        let (from, caller) = (ConnectionGroup::Source(source(name)), ConnectionGroup::Caller(name.as_bytes()[0].into()));
+        let from = ConnectionGroup::Source(source(name));
+        let caller = ConnectionGroup::Caller(name.as_bytes()[0].into());
         let id = self.ids.get(name).copied().unwrap_or(u64::MAX);
         let closed = match action {
             "connects" => self.table.accept(Some(source(name)), from, self.capacity, now, name.to_owned()).map(|(id, closed)| {

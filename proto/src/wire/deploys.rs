@@ -9,7 +9,8 @@ use disco_model::{
 use tonic::Status;
 
 pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> {
-    let (wish, report) = (ProjectChange::DeployWish, ProjectChange::DeployReport);
+    let wish = ProjectChange::DeployWish;
+    let report = ProjectChange::DeployReport;
     Ok(match change.step.ok_or_else(|| invalid("step", "missing"))? {
         Step::Retry(_) => wish(DeployRequest::Retry),
         Step::Pin(commit) => wish(DeployRequest::Pin(commit)),
@@ -25,7 +26,8 @@ pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> 
 }
 
 pub(super) fn view(DeployView { git, branch, record, is_watched }: DeployView) -> v1::Deploy {
-    let (wanted, next) = (record.wanted().cloned(), record.next().cloned());
+    let wanted = record.wanted().cloned();
+    let next = record.next().cloned();
     let (failed, fault) = record.failed.unzip();
     v1::Deploy {
         git,

@@ -70,7 +70,8 @@ fn draft(v1::Apply { files, secrets, images, commit, commit_author, commit_subje
     let secret = |v1::StackSecret { name, stack, value }| (name, StackSecret { stack, value: SecretValue::new(value) });
     let image = |(name, digest): (String, String)| Ok((name, digest.parse().map_err(|_| invalid("images", &digest))?));
     let images = images.into_iter().map(image).collect::<Result<_, Status>>()?;
-    let (secrets, sender) = (secrets.into_iter().map(secret).collect(), (!sender.is_empty()).then_some(PublicKey(sender)));
+    let secrets = secrets.into_iter().map(secret).collect();
+    let sender = (!sender.is_empty()).then_some(PublicKey(sender));
     Ok(VersionDraft { files: files.into_iter().collect(), secrets, images, commit, commit_author, commit_subject, sender })
 }
 

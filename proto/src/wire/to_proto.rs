@@ -252,7 +252,8 @@ fn left_copies(left: OrphanedCopies, cluster: ClusterId) -> v1::Volume {
 }
 
 fn with_disk(volume: v1::Volume, disk: &DiskRecord) -> v1::Volume {
-    let (id, bytes) = (disk.id.clone().unwrap_or_default(), u64::from(disk.gib) << 30);
+    let id = disk.id.clone().unwrap_or_default();
+    let bytes = u64::from(disk.gib) << 30;
     let moves_to = disk.moves_to.map(|to| to.to_string()).unwrap_or_default();
     v1::Volume { disk: Some(v1::Disk { id, bytes, zone: disk.zone.clone(), state: disk.step.as_str().into() }), moves_to, ..volume }
 }
@@ -264,7 +265,8 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
     let Repository { newest, is_due: due, problem, changed_ms, proved_ms, damaged_ms, held, former, .. } = copies;
     let facts = newest.as_ref().and_then(|copy| copy.facts);
     let (snapshot, at_ms, bytes) = newest.map(|copy| (copy.snapshot, copy.at_ms, copy.bytes)).unwrap_or_default();
-    let (proved_ms, damaged) = (proved_ms.unwrap_or_default(), damaged_ms.is_some());
+    let proved_ms = proved_ms.unwrap_or_default();
+    let damaged = damaged_ms.is_some();
     v1::VolumeCopies {
         repository,
         node,
@@ -455,7 +457,8 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     } = plan;
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
-    let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
+    let open_ports = Some(open_ports(open));
+    let disks = Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows });
     v1::PlanReply {
         knows_compose: true,
         knows_scopes: chosen.is_some(),

@@ -430,12 +430,14 @@ impl Relay {
         let address = listener.get_ref().local_addr().expect("bound");
         let frozen = Arc::new(AtomicBool::new(false));
         let executor = Arc::new(smol::Executor::new());
-        let (inner, is_frozen) = (Arc::clone(&executor), Arc::clone(&frozen));
+        let inner = Arc::clone(&executor);
+        let is_frozen = Arc::clone(&frozen);
         executor
             .spawn(async move {
                 while let Ok((client, _)) = listener.accept().await {
                     let server = Async::<TcpStream>::connect(target).await.expect("listening");
-                    let (client, server) = (Arc::new(client), Arc::new(server));
+                    let client = Arc::new(client);
+                    let server = Arc::new(server);
                     inner.spawn(pass(Arc::clone(&client), Arc::clone(&server), Arc::clone(&is_frozen))).detach();
                     inner.spawn(pass(server, client, Arc::clone(&is_frozen))).detach();
                 }

@@ -199,7 +199,8 @@ mod tests {
     #[test]
     fn keys_are_used_only_where_the_aws_command_uses_them() {
         let (keys, role) = ("aws_access_key_id=FILE\naws_secret_access_key=s\n", "role_arn=arn:aws:iam::1:role/r\nsource_profile=w\n");
-        let (shell, identity) = (("AWS_CONTAINER_CREDENTIALS_FULL_URI", "u"), ("AWS_WEB_IDENTITY_TOKEN_FILE", "f"));
+        let shell = ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "u");
+        let identity = ("AWS_WEB_IDENTITY_TOKEN_FILE", "f");
         let with_keys = format!("[w]\n{keys}");
         let cases: [(_, &str, &[_], _); 16] = [
             (format!("[profile w]\n{role}"), &with_keys, &[], "COMMAND"),
@@ -237,7 +238,8 @@ mod tests {
         std::fs::write(home.path().join("end"), "2001-01-01T00:00:00+00:00").expect("the disk works");
         assert_ne!(key(&new()), key(&new()), "expired credentials must not be used again");
         std::fs::write(home.path().join("end"), "2999-01-01T02:00:00.123456+02:00").expect("the disk works");
-        let (one, other) = (new(), new());
+        let one = new();
+        let other = new();
         assert_eq!(key(&one), key(&other), "two clients must share one answer");
         assert_ne!(key(&one), key(&other), "a client that asks again must get new credentials");
         assert_eq!(new().credentials().expect("there are some").expires(), crate::time::parse_rfc3339("2999-01-01T00:00:00.123456Z"));

@@ -112,7 +112,8 @@ fn sections(text: &str) -> Vec<(String, Values)> {
     let mut found: Vec<(String, Values)> = Vec::new();
     let mut key_indent = None;
     for line in text.lines() {
-        let (bare, indent) = (line.trim(), line.len() - line.trim_start().len());
+        let bare = line.trim();
+        let indent = line.len() - line.trim_start().len();
         if bare.is_empty() || bare.starts_with(['#', ';']) || key_indent.is_some_and(|of_key| indent > of_key) {
             continue;
         }

@@ -16,7 +16,8 @@ pub struct Caller {
 impl Client {
     /// Whose credentials the client uses. This call needs no permission.
     pub fn caller(&self) -> Result<Caller, Error> {
-        let (endpoint, form) = (self.regional("sts"), Form::new("GetCallerIdentity", "2011-06-15"));
+        let endpoint = self.regional("sts");
+        let form = Form::new("GetCallerIdentity", "2011-06-15");
         let text = self.call(&endpoint, &Message::form(&endpoint, &form), Idempotency::NotIdempotent, self.deadline())?;
         let document = reply::parse(form.action(), &text)?;
         let root = Element::root(form.action(), &document);
@@ -26,7 +27,8 @@ impl Client {
 
     /// The value of one of EC2's quotas in this region. `code` is for example `L-1216C47A`.
     pub fn ec2_quota(&self, code: &str) -> Result<u64, Error> {
-        let (endpoint, action) = (self.regional("servicequotas"), "GetServiceQuota");
+        let endpoint = self.regional("servicequotas");
+        let action = "GetServiceQuota";
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", "ServiceQuotasV20190624.GetServiceQuota")];
         let body = serde_json::json!({ "ServiceCode": "ec2", "QuotaCode": code }).to_string();
         let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: body.as_bytes() };

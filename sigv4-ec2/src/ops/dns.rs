@@ -117,7 +117,8 @@ impl RecordChange {
             RecordChange::Upsert(set) => ("UPSERT", set),
             RecordChange::Delete(set) => ("DELETE", set),
         };
-        let (name, kind) = (escaped(&set.name), escaped(&set.kind));
+        let name = escaped(&set.name);
+        let kind = escaped(&set.kind);
         let _ = write!(to, "<Change><Action>{action}</Action><ResourceRecordSet><Name>{name}</Name><Type>{kind}</Type>");
         let _ = write!(to, "<TTL>{}</TTL><ResourceRecords>", set.ttl);
         for value in &set.values {

@@ -176,7 +176,8 @@ impl Client {
             InstanceState::parse(state.unwrap_or_default())
         };
         let read_change = |item: Element<'_, '_>| {
-            let (previous, current) = (read_state(item, "previousState"), read_state(item, "currentState"));
+            let previous = read_state(item, "previousState");
+            let current = read_state(item, "currentState");
             Ok(StateChange { id: item.need("instanceId")?, previous, current })
         };
         self.ask(form, Idempotency::Idempotent, |reply| reply.each("instancesSet", read_change))

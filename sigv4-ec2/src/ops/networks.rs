@@ -41,7 +41,8 @@ impl Client {
     /// Networks that match all filters; `is-default` = `true` finds the default one.
     pub fn describe_vpcs(&self, filters: &[Filter]) -> Result<Vec<Vpc>, Error> {
         self.networks("DescribeVpcs", "vpcSet", filters, |item| {
-            let (range, is_default) = (item.string("cidrBlock").unwrap_or_default(), item.is_true("isDefault"));
+            let range = item.string("cidrBlock").unwrap_or_default();
+            let is_default = item.is_true("isDefault");
             Ok(Vpc { id: item.need("vpcId")?, range, is_default, tags: item.tags() })
         })
     }

@@ -47,7 +47,8 @@ impl Client {
         let mut found = Vec::new();
         self.pages(&form, Some(PAGE_SIZE), |page| {
             let read = |item: crate::reply::Element<'_, '_>| {
-                let (key, value) = (item.need("key")?, item.string("value").unwrap_or_default());
+                let key = item.need("key")?;
+                let value = item.string("value").unwrap_or_default();
                 Ok(Tagged { resource: item.need("resourceId")?, kind: item.need("resourceType")?, key, value })
             };
             found.extend(page.each("tagSet", read)?);

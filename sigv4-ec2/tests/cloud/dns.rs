@@ -38,8 +38,9 @@ fn records_are_created_replaced_listed_and_deleted() {
     assert_eq!(client.hosted_zone("www.a.org").expect("it answers"), None, "only a zone with exactly this name counts");
     let zone = client.hosted_zone("a.org").expect("it answers").expect("it was just made");
 
-    let (page, any, text) =
-        (set("a.org", "A", &["192.0.2.1", "192.0.2.2"]), set("*.a.org", "A", &["192.0.2.1"]), set("a.org", "TXT", &["\"x\""]));
+    let page = set("a.org", "A", &["192.0.2.1", "192.0.2.2"]);
+    let any = set("*.a.org", "A", &["192.0.2.1"]);
+    let text = set("a.org", "TXT", &["\"x\""]);
     let all = [&page, &any, &text].map(|set| RecordChange::Create(set.clone()));
     let change = client.change_record_sets(&zone, &all).expect("nothing is there yet");
     assert!(client.is_change_known(&change).expect("it answers"));

@@ -112,7 +112,8 @@ fn a_key_pairs_fingerprint_is_the_one_we_compute() {
     let cloud = Cloud::take();
     let client = cloud.client();
     for line in [ED25519, RSA] {
-        let (key, name) = (PublicKey::parse(line).expect("a valid key"), name("key"));
+        let key = PublicKey::parse(line).expect("a valid key");
+        let name = name("key");
         let made = client.import_key_pair(&name, &key, &tags(&[("mark", &name)])).expect("the name is free");
         assert!(key.has_fingerprint(&made.fingerprint), "{} is not {}", made.fingerprint, key.fingerprint());
         let found = client.describe_key_pairs(&[], &[Filter::tag("mark", &*name)]).expect("this user has the permission");

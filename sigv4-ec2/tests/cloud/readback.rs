@@ -66,7 +66,8 @@ print(request.headers["Authorization"])
 #[test]
 fn boto3_computes_the_same_signature_for_the_same_request() {
     let cloud = Cloud::take();
-    let (key, secret) = (cloud.variable("AWS_ACCESS_KEY_ID"), cloud.variable("AWS_SECRET_ACCESS_KEY"));
+    let key = cloud.variable("AWS_ACCESS_KEY_ID");
+    let secret = cloud.variable("AWS_SECRET_ACCESS_KEY");
     // moto refuses our made-up session token. That does not matter, because this test only compares the signatures.
     for token in ["", "a/session+token=="] {
         cloud.order("DELETE", "/log", "");

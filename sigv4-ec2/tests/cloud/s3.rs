@@ -12,7 +12,8 @@ fn objects_are_stored_read_in_parts_listed_in_pages_and_deleted() {
     let cloud = Cloud::take();
     let client = |credentials: Credentials| S3::new(cloud.variable("AWS_ENDPOINT_URL_EC2"), "us-east-1", "objects", credentials);
     let admin = cloud.running.credentials("ADMIN");
-    let (wrong, s3) = (client(Credentials::new(admin.key(), "wrong", None)), client(admin));
+    let wrong = client(Credentials::new(admin.key(), "wrong", None));
+    let s3 = client(admin);
     let mut file = tempfile::tempfile().expect("a temporary file");
     assert_eq!(s3.get("a/b", 0, 1).map_err(|error| error.kind()), Err(ErrorKind::Other), "a missing bucket must not give NotFound");
     s3.put("", &file, OF_NOTHING).expect("PUT without a key makes the bucket");

@@ -11,8 +11,10 @@ fn code<T>(result: Result<T, Error>) -> String {
 
 #[test]
 fn a_volume_is_created_once_and_has_one_machine_in_its_zone_at_a_time() {
-    let (cloud, mark) = (Cloud::take(), name("volume"));
-    let (client, marked) = (cloud.client(), tags(&[("mark", &mark)]));
+    let cloud = Cloud::take();
+    let mark = name("volume");
+    let client = cloud.client();
+    let marked = tags(&[("mark", &mark)]);
     let machine = |zone: &str| {
         let launch = RunInstances { zone: Some(zone.into()), ..launch(&name("holder")) };
         client.run_instances(&launch).expect("EC2 launches it").remove(0).id

@@ -25,7 +25,8 @@ pub(super) fn write(
     entry: &Entry,
     failed: &dyn Fn(io::Error) -> Error,
 ) -> Result<(), Error> {
-    let (before, size) = (file.metadata().map_err(failed)?.len(), entry.node.size);
+    let before = file.metadata().map_err(failed)?.len();
+    let size = entry.node.size;
     // The length comes first, because XFS allocates blocks ahead of a growing file, also where its holes will be.
     if before != size {
         file.set_len(size).map_err(failed)?;
@@ -106,7 +107,8 @@ fn punch(file: &File, offset: u64, length: u64) -> io::Result<bool> {
 
 /// Divides a chunk where the blocks of its file end.
 pub(super) fn blocks(offset: u64, length: usize) -> impl Iterator<Item = Range<usize>> {
-    let (block, lead) = (BLOCK as usize, (offset % BLOCK) as usize);
+    let block = BLOCK as usize;
+    let lead = (offset % BLOCK) as usize;
     (0..lead + length).step_by(block).map(move |start| start.saturating_sub(lead)..length.min(start + block - lead))
 }
 

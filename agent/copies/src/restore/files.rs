@@ -29,7 +29,8 @@ pub(super) fn write(
     mut list: Reader,
     lost: &mut Option<UnreadableCallback<'_>>,
 ) -> Result<RestoreSummary, Error> {
-    let (about, restored) = (list.top()?, RestoreSummary { files: 0, bytes: 0, without_owner: 0 });
+    let about = list.top()?;
+    let restored = RestoreSummary { files: 0, bytes: 0, without_owner: 0 };
     let mut files = Files { repository, top, list, lost, claimed: HashSet::new(), zeros: HashSet::new(), restored };
     files.folder(top, &about, Path::new(""))?;
     Ok(files.restored)
@@ -68,7 +69,9 @@ impl Files<'_, '_, '_> {
 
     /// Restores anything but a folder.
     fn entry(&mut self, folder: BorrowedFd<'_>, entry: &Entry, path: &Path) -> Result<(), Error> {
-        let (name, node, failed) = (&*entry.name.0, &entry.node, &failed(path));
+        let name = &*entry.name.0;
+        let node = &entry.node;
+        let failed = &failed(path);
         let found = look(folder, name).map_err(failed)?;
         if let Some(first) = &entry.first {
             let is_linked = link(self.top, &first.0, folder, name, found).map_err(failed)?;

@@ -31,7 +31,8 @@ pub(super) fn check(repository: &mut Repository<'_>, list: &List, data: &Path, r
     let used = used(data);
     let available = room.saturating_add(used);
     let (mut least, mut most) = bounds(repository, list, data)?;
-    let (mut entries, mut zeros) = (list.read()?, HashSet::new());
+    let mut entries = list.read()?;
+    let mut zeros = HashSet::new();
     while (least..most).contains(&available)
         && let Some(entry) = entries.next_if(|_| true)?
     {
@@ -52,7 +53,10 @@ pub(super) fn check(repository: &mut Repository<'_>, list: &List, data: &Path, r
 
 /// The least and the most bytes that the whole snapshot takes.
 fn bounds(repository: &Repository<'_>, list: &List, data: &Path) -> Result<(u64, u64), Error> {
-    let (mut entries, mut path, mut least, mut most) = (list.read()?, PathBuf::new(), 0, 0);
+    let mut entries = list.read()?;
+    let mut path = PathBuf::new();
+    let mut least = 0;
+    let mut most = 0;
     entries.top()?;
     while let Some(entry) = entries.next_if(|_| true)? {
         path = path.iter().take(entry.depth - 1).chain([entry.name()]).collect();

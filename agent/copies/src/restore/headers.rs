@@ -35,7 +35,8 @@ fn header(repository: &mut Repository<'_>, name: &str, length: u64) -> Result<Op
 
 /// Each blob has a byte (1: a tree, 2: compressed), its stored length, its plain length if it is compressed, and its id.
 fn parse(mut header: &[u8]) -> Option<Vec<IndexBlob>> {
-    let (mut blobs, mut offset) = (Vec::new(), 0_u32);
+    let mut blobs = Vec::new();
+    let mut offset = 0_u32;
     while let Some([flags]) = take(&mut header) {
         let length = u32::from_le_bytes(take(&mut header)?);
         let uncompressed_length = if flags & 2 == 0 { 0 } else { u32::from_le_bytes(take(&mut header)?) };

@@ -153,7 +153,8 @@ pub(super) struct Reader {
 impl Reader {
     fn new(mut file: File, is_reached: bool) -> io::Result<Reader> {
         file.rewind()?;
-        let (mut lines, mut heading) = (BufReader::new(zstd::Decoder::new(file)?), String::new());
+        let mut lines = BufReader::new(zstd::Decoder::new(file)?);
+        let mut heading = String::new();
         lines.read_line(&mut heading)?;
         let snapshot = heading.trim_end().strip_prefix(HEADING).ok_or(ErrorKind::InvalidData)?.to_owned();
         Ok(Reader { lines, snapshot, is_reached, next: None })

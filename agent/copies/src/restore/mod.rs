@@ -94,7 +94,8 @@ impl UnfinishedRestore<'_> {
         let missing = || Error::Missing(format!("folder `{folder}` in snapshot {snapshot}"));
         let top = top(repository, tree, folder)?.ok_or_else(missing)?;
 
-        let (lists, is_new) = (Lists(self.notes), !self.data.try_exists().map_err(failed)?);
+        let lists = Lists(self.notes);
+        let is_new = !self.data.try_exists().map_err(failed)?;
         let earlier = if is_new { None } else { lists.earlier() };
         let (list, unmarked) = plan::plan(repository, top, earlier, lists.begin(snapshot)?, &mut lost)?;
         if unmarked > self.room {
@@ -134,7 +135,8 @@ pub fn restore(
     }
     let beside = into.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let temporary = || tempfile::Builder::new().prefix(".restore-").tempdir_in(beside).map_err(failed);
-    let (data, notes) = (temporary()?, temporary()?);
+    let data = temporary()?;
+    let notes = temporary()?;
     let disk = statvfs(beside).map_err(|error| failed(error.into()))?;
     let unfinished = UnfinishedRestore { data: data.path(), notes: notes.path(), room: disk.f_bavail.saturating_mul(disk.f_frsize) };
     let restored = unfinished.catch_up(place, secret, (snapshot, folder), None)?;
@@ -149,7 +151,9 @@ pub fn restore(
 /// The newest snapshot. A damaged one is passed over if another names it as its parent. Otherwise it may be the newest, and the caller must
 /// learn that.
 fn latest(repository: &mut Repository<'_>) -> Result<Id, Error> {
-    let (mut newest, mut parents, mut damaged) = (None, Vec::new(), Vec::new());
+    let mut newest = None;
+    let mut parents = Vec::new();
+    let mut damaged = Vec::new();
     for (id, _) in repository.list("snapshots")? {
         match repository.file::<SnapshotFile>(&format!("snapshots/{id}")) {
             Ok(file) => {

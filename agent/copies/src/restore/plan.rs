@@ -89,7 +89,9 @@ impl Plan<'_, '_, '_> {
         if entry.depth > DEPTH_MAX {
             return Err(wrong("its folders are too deep"));
         }
-        let (nodes, depth, mut last) = (self.repository.nodes(&tree)?, entry.depth + 1, Vec::new());
+        let nodes = self.repository.nodes(&tree)?;
+        let depth = entry.depth + 1;
+        let mut last = Vec::new();
         self.push(entry)?;
         for node in nodes {
             let node = node?;
@@ -138,7 +140,8 @@ impl Plan<'_, '_, '_> {
 }
 
 fn take_marks(new: &mut Entry, old: &Entry) {
-    let (mut olds, mut offset) = (old.placed().peekable(), 0);
+    let mut olds = old.placed().peekable();
+    let mut offset = 0;
     for chunk in &mut new.chunks {
         while olds.next_if(|(at, _)| *at < offset).is_some() {}
         chunk.is_there = olds.peek().is_some_and(|(at, old)| *at == offset && old.id == chunk.id && old.is_there);

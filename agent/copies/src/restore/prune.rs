@@ -27,7 +27,8 @@ fn folder(open: BorrowedFd<'_>, about: &Entry, list: &mut Reader, path: &Path) -
     }
     let failed = |source| Error::File { action: "delete old files in", path: path.to_owned(), source };
     // A hash with a random key stands for each name. Among a million names, an old file is overlooked with a chance of 1 in 10^13.
-    let (hasher, mut names) = (RandomState::new(), Vec::new());
+    let hasher = RandomState::new();
+    let mut names = Vec::new();
     while let Some(entry) = list.next_at(about.depth + 1)? {
         let name = &*entry.name.0;
         if !entry.is_there {

@@ -20,7 +20,9 @@ fn change(data: &Path, seed: u64) -> io::Result<()> {
         fs::create_dir_all(&folder)?;
         let path = folder.join(["0", "z"][usize::from(name % 2)]);
         let file = File::options().write(true).create(true).truncate(false).open(&path)?;
-        let (at, bytes, about) = (u64::from(at) * 17_001, noise(seed, usize::from(length) * 5001), file.metadata()?);
+        let at = u64::from(at) * 17_001;
+        let bytes = noise(seed, usize::from(length) * 5001);
+        let about = file.metadata()?;
         match what % 9 {
             0 => file.set_len(at)?,
             1 => file.write_all_at(&bytes, about.len())?,

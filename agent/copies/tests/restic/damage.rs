@@ -41,8 +41,8 @@ fn any_other_lost_or_changed_file_is_damage_or_is_replaced() {
         let (mut place, snapshot, _) = copied(around.path());
         let name = if kind == "config" { kind.to_owned() } else { place.list(kind).expect("a list").remove(0).0 };
         if is_lost { place.delete(&name) } else { fs::write(place.0.join(&name), noise(1, 300)) }.expect("the disk works");
-        let (data, options) =
-            (around.path().join("data"), CopyOptions { parent: Some(snapshot[..16].to_owned()), ..options(around.path()) });
+        let data = around.path().join("data");
+        let options = CopyOptions { parent: Some(snapshot[..16].to_owned()), ..options(around.path()) };
         match create(&mut place, &SECRET).and_then(|()| copy(&mut place, &SECRET, &[("data", &data)], &options, &mut |_| Ok(()))) {
             Ok(_) if is_lost && matches!(kind, "config" | "keys") => drop(restic(&place.0, &["check", "--read-data"])),
             other => assert!(matches!(other, Err(Error::Damaged { .. })), "{name}, lost: {is_lost}: {other:?}"),
@@ -68,7 +68,8 @@ fn a_damaged_copy_gives_back_its_readable_files_and_names_the_others() {
     let around = folder();
     let (mut place, snapshot, pack) = copied(around.path());
     fs::File::options().write(true).open(pack).and_then(|pack| pack.write_all_at(&[0; 16], 150_000)).expect("the disk works");
-    let (into, mut lost) = (around.path().join("restored"), Vec::new());
+    let into = around.path().join("restored");
+    let mut lost = Vec::new();
     assert!(matches!(restore(&mut place, &SECRET, &snapshot, "data", &into), Err(Error::Damaged { .. })));
     let mut note = |path: &Path| {
         lost.push(path.to_owned());

@@ -67,7 +67,8 @@ impl Writer {
 #[test]
 fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
     let around = folder();
-    let (data, repository) = (around.path().join("data"), around.path().join("repository"));
+    let data = around.path().join("data");
+    let repository = around.path().join("repository");
     fs::create_dir(&data).and_then(|()| fs::create_dir(&repository)).expect("folders");
     let mut place = FolderStorage(repository);
     create(&mut place, &SECRET).expect("a repository");

@@ -38,7 +38,8 @@ impl RepositoryStorage for Counted {
 fn requests_do_not_grow_with_the_number_of_copies() {
     let around = folder();
     let (data, folder) = prepared(around.path());
-    let (mut place, mut made) = (Counted { folder, requests: 0, is_old: false }, Vec::new());
+    let mut place = Counted { folder, requests: 0, is_old: false };
+    let mut made = Vec::new();
     for round in 0..std::env::var("DISCO_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(0).max(80) {
         fs::write(data.join("file"), round.to_string()).expect("a file");
         place.requests = 0;

@@ -109,7 +109,11 @@ pub fn describe(folder: &Path) -> BTreeMap<PathBuf, String> {
         if links > 1 {
             names.entry(about.ino()).or_insert_with(Vec::new).push(name.clone());
         }
-        let (uid, gid, mode, seconds, nanoseconds) = (about.uid(), about.gid(), about.mode(), about.mtime(), about.mtime_nsec());
+        let uid = about.uid();
+        let gid = about.gid();
+        let mode = about.mode();
+        let seconds = about.mtime();
+        let nanoseconds = about.mtime_nsec();
         found.insert(name, format!("{mode:o} {uid}:{gid} {seconds}.{nanoseconds:09} {links} names, {content} {notes:?}"));
     }
     for mut same in names.into_values() {
@@ -123,7 +127,8 @@ pub fn describe(folder: &Path) -> BTreeMap<PathBuf, String> {
 
 /// Panics if the two folders differ, and lists the files that differ.
 pub fn assert_same(left: &Path, right: &Path) {
-    let (left, right) = (describe(left), describe(right));
+    let left = describe(left);
+    let right = describe(right);
     let names = left.keys().chain(right.keys());
     let different: Vec<_> =
         names.filter(|name| left.get(*name) != right.get(*name)).map(|name| (name, left.get(name), right.get(name))).collect();

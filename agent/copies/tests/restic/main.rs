@@ -56,7 +56,8 @@ fn restic(repository: &Path, args: &[&str]) -> String {
 
 /// Makes the empty folder `data`, and a repository beside it.
 fn prepared(around: &Path) -> (std::path::PathBuf, FolderStorage) {
-    let (data, mut place) = (around.join("data"), FolderStorage(around.join("repository")));
+    let data = around.join("data");
+    let mut place = FolderStorage(around.join("repository"));
     fs::create_dir(&data).and_then(|()| fs::create_dir(&place.0)).expect("folders");
     create(&mut place, &SECRET).expect("a repository");
     (data, place)
@@ -69,7 +70,8 @@ fn copy_now(place: &mut dyn RepositoryStorage, data: &Path, around: &Path) -> di
 #[test]
 fn odd_files_come_back_as_they_were_also_with_restic() {
     let around = folder();
-    let (data, repository) = (around.path().join("data"), around.path().join("repository"));
+    let data = around.path().join("data");
+    let repository = around.path().join("repository");
     fs::create_dir_all(&data).expect("a folder");
     make(&data);
     let mut place = FolderStorage(repository.clone());
@@ -114,7 +116,8 @@ fn odd_files_come_back_as_they_were_also_with_restic() {
 #[test]
 fn copies_continue_what_restic_wrote_and_restic_continues_them() {
     let around = folder();
-    let (data, repository) = (around.path().join("data"), around.path().join("repository"));
+    let data = around.path().join("data");
+    let repository = around.path().join("repository");
     fs::create_dir_all(data.join("sub")).and_then(|()| fs::create_dir(&repository)).expect("folders");
     fs::write(data.join("large"), noise(3, 9_000_000)).and_then(|()| fs::write(data.join("sub/small"), "text")).expect("files");
     let mut place = FolderStorage(repository.clone());
@@ -172,7 +175,9 @@ impl RepositoryStorage for Watched {
 #[test]
 fn a_copy_has_what_the_files_were_in_the_pause() {
     let around = folder();
-    let (data, other, repository) = (around.path().join("data"), around.path().join("other"), around.path().join("repository"));
+    let data = around.path().join("data");
+    let other = around.path().join("other");
+    let repository = around.path().join("repository");
     [&data, &other, &repository].into_iter().for_each(|path| fs::create_dir(path).expect("a folder"));
     for n in 0..20 {
         fs::write(data.join(format!("{n}")), noise(n, 100_000)).expect("a file");
@@ -209,7 +214,8 @@ fn a_copy_has_what_the_files_were_in_the_pause() {
 #[test]
 fn services_run_again_after_every_error() {
     let around = folder();
-    let (data, repository) = (around.path().join("data"), around.path().join("repository"));
+    let data = around.path().join("data");
+    let repository = around.path().join("repository");
     fs::create_dir(&data).and_then(|()| fs::create_dir(&repository)).expect("folders");
     let mut place = FolderStorage(repository);
     create(&mut place, &SECRET).expect("a repository");
@@ -234,7 +240,8 @@ fn services_run_again_after_every_error() {
 #[test]
 fn damage_anywhere_is_an_error_that_names_the_file() {
     let around = folder();
-    let (data, repository) = (around.path().join("data"), around.path().join("repository"));
+    let data = around.path().join("data");
+    let repository = around.path().join("repository");
     fs::create_dir_all(data.join("sub")).and_then(|()| fs::create_dir(&repository)).expect("folders");
     fs::write(data.join("one"), noise(6, 200_000)).and_then(|()| fs::write(data.join("sub/two"), "text")).expect("files");
     let mut place = FolderStorage(repository.clone());
@@ -292,7 +299,8 @@ fn a_copy_that_is_killed_leaves_a_sound_repository() {
         return;
     }
     let around = folder();
-    let (data, repository) = (around.path().join("data"), around.path().join("repository"));
+    let data = around.path().join("data");
+    let repository = around.path().join("repository");
     fs::create_dir(&data).and_then(|()| fs::create_dir(&repository)).expect("folders");
     let start = || {
         let mut child = Command::new(env::current_exe().expect("this program"));

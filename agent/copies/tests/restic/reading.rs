@@ -118,7 +118,9 @@ const NAMES: [&str; 8] = ["a", "b", "b/a", "b/b", "b/b/a", "b.", "c", "c/a"];
 
 /// Changes something at one of the names. Many changes do not fit what is there, and fail.
 fn change(top: &Path, outside: &Path, (how, at, other, number): (u8, usize, usize, u16)) -> io::Result<()> {
-    let (path, other, offset) = (top.join(NAMES[at]), top.join(NAMES[other]), u64::from(number) * 5);
+    let path = top.join(NAMES[at]);
+    let other = top.join(NAMES[other]);
+    let offset = u64::from(number) * 5;
     if [&path, &other].iter().any(|path| path.ancestors().skip(1).take_while(|above| *above != top).any(Path::is_symlink)) {
         return Ok(());
     }
@@ -149,7 +151,8 @@ fn change(top: &Path, outside: &Path, (how, at, other, number): (u8, usize, usiz
 }
 
 fn assert_zeros_are_holes(path: &Path) {
-    let (file, bytes) = (File::open(path).expect("a file"), fs::read(path).expect("a file"));
+    let file = File::open(path).expect("a file");
+    let bytes = fs::read(path).expect("a file");
     for (offset, _) in (0..).step_by(4096).zip(bytes.chunks_exact(4096)).filter(|(_, block)| *block == [0; 4096]) {
         assert_eq!(seek(&file, SeekFrom::Hole(offset)), Ok(offset), "{path:?}");
     }
@@ -167,7 +170,8 @@ fn property_a_standby_equals_its_copy_after_any_changes_and_interruptions() {
         let scene = Scene::new();
         let outside = scene.around.path().join("outside");
         fs::create_dir(&outside).and_then(|()| fs::write(outside.join("a"), "text")).expect("the disk works");
-        let (untouched, mut copies) = (describe(&outside), Vec::new());
+        let untouched = describe(&outside);
+        let mut copies = Vec::new();
         for (changes, repository) in rounds {
             changes.into_iter().for_each(|one| drop(change(&scene.data, &outside, one)));
             copies.push((scene.copy(repository), describe(&scene.data)));
@@ -300,7 +304,8 @@ fn a_share_finds_any_changed_byte_in_its_packs_and_reads_no_chunk_twice() {
     let written = || vec![(name.clone(), length)];
     assert!((length..length + 10_000).contains(&read(Some(&snapshot), 9, 65536, written()).expect("all is sound")));
 
-    let (id, good) = (u16::from_str_radix(&name[8..12], 16).expect("an id"), fs::read(folder.0.join(&name)).expect("a pack"));
+    let id = u16::from_str_radix(&name[8..12], 16).expect("an id");
+    let good = fs::read(folder.0.join(&name)).expect("a pack");
     let next = id.wrapping_add(1);
     for at in [0, good.len() / 2, good.len() - 1] {
         fs::write(folder.0.join(&name), [&good[..at], &[!good[at]], &good[at + 1..]].concat()).expect("the disk works");

@@ -129,7 +129,8 @@ impl ClusterClock {
     /// matters less in a longer waiting time.
     fn thin_out(&mut self, now: u64) {
         let missed = |place: &usize| {
-            let (before, after) = (self.marks[*place - 1].mono, self.marks[*place + 1].mono);
+            let before = self.marks[*place - 1].mono;
+            let after = self.marks[*place + 1].mono;
             ((after - before) << 20) / (now - before).max(1)
         };
         if let Some(place) = (1..self.marks.len() - 1).min_by_key(missed) {

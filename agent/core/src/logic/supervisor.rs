@@ -415,7 +415,8 @@ impl TaskSupervisor {
                         entry.phase = TaskPhase::Fetching { percent: 0 };
                         let image = container.image.clone();
                         let login = secret::login(&self.secrets, &ProjectName::of(&order.service), image.registry());
-                        let (login, files) = (login.map(|(_, login)| login.clone()), container.file_images().collect());
+                        let login = login.map(|(_, login)| login.clone());
+                        let files = container.file_images().collect();
                         calls.push(TaskCall::Fetch { number: *number, image, login, files });
                     }
                     _ => match secret::of_task(&order.service, &order.spec, &self.secrets) {
@@ -478,7 +479,8 @@ fn must_wait(entries: &BTreeMap<TaskNumber, SupervisedTask>, order: &TaskOrder) 
 
 /// Whether the service `from` waits for `to`, directly or through other tasks of this node.
 fn leads_back(entries: &BTreeMap<TaskNumber, SupervisedTask>, from: &str, to: &str) -> bool {
-    let (mut open, mut seen) = (vec![from], BTreeSet::new());
+    let mut open = vec![from];
+    let mut seen = BTreeSet::new();
     while let Some(service) = open.pop() {
         let awaited = entries.values().filter(|entry| entry.order.service == service).flat_map(|entry| entry.spec().awaited());
         open.extend(awaited.filter(|next| seen.insert(*next)));

@@ -120,11 +120,16 @@ impl SupervisedTask {
             TaskPhase::Ended { failed: true } => TaskState::Failed,
         };
         let fetched = if let TaskPhase::Fetching { percent } = self.phase { Some(percent).filter(|_| !self.has_slept) } else { None };
-        let (exit, ports) = (self.exit, self.ports.clone());
+        let exit = self.exit;
+        let ports = self.ports.clone();
         let health = self.health.note(state == TaskState::Running);
         let note = self.error.as_ref().or(health).map(|noted| noted.note);
-        let (error, unhealthy) = (self.error.as_ref().map(DetailedNote::sentence).unwrap_or_default(), health.map(DetailedNote::sentence));
-        let (number, restarts, pid, listening) = (self.order.number, self.restarts, self.pid, self.listening.clone());
+        let error = self.error.as_ref().map(DetailedNote::sentence).unwrap_or_default();
+        let unhealthy = health.map(DetailedNote::sentence);
+        let number = self.order.number;
+        let restarts = self.restarts;
+        let pid = self.pid;
+        let listening = self.listening.clone();
         let held_files = self.held_files.clone();
         TaskReport {
             number,
@@ -149,7 +154,8 @@ impl SupervisedTask {
     pub(super) fn stop(&mut self, number: TaskNumber, failure: Option<String>, calls: &mut Vec<TaskCall>) {
         self.pause(number, false, calls);
         self.phase = TaskPhase::Stopping { failed: failure.is_some() };
-        let (signal, timeout_ms) = (self.spec().stop_signal, self.spec().stop_timeout_ms);
+        let signal = self.spec().stop_signal;
+        let timeout_ms = self.spec().stop_timeout_ms;
         calls.push(TaskCall::Stop { number, signal, timeout_ms, failure, drains: self.drained_at.is_some() });
     }
 

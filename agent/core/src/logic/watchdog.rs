@@ -40,7 +40,9 @@ mod tests {
     /// extra wake-ups needed to send them.
     fn minute(limit_ms: u64, busy_ms: u64) -> (u32, u32) {
         let mut pulse = WatchdogTimer::new(limit_ms, 0);
-        let (mut sent, mut woken, mut busy_at) = (0, 0, busy_ms);
+        let mut sent = 0;
+        let mut woken = 0;
+        let mut busy_at = busy_ms;
         loop {
             let now = busy_at.min(pulse.deadline());
             if now > 60_000 {

@@ -28,7 +28,8 @@ fn state(kind: u32) -> State {
 #[test]
 fn a_repeated_request_gets_the_same_reason_once_the_upgrade_is_finished() {
     for kind in [7, 8] {
-        let (mut state, request) = (state(kind), Some(RequestId { client: 1, sequence: 1 }));
+        let mut state = state(kind);
+        let request = Some(RequestId { client: 1, sequence: 1 });
         let revoke = || Proposal { term: 1, request, fence: None, stamp_ms: 0, command: Command::TokenRevoke("t".into()) };
         let refused = |reason| CommandOutcome::Refused { code: "not_found", why: "no token `t`".into(), reason };
         let reason = Some(Box::new(RefusalReason::NoToken { token: "t".into() }));

@@ -144,7 +144,8 @@ fn a_node_comes(world: &mut World) {
     let state = leader(world).state();
     let has_several = |name: &&String| state.nodes.keys().any(|node| state.tasks_of(name).filter(|task| task.node == *node).count() > 1);
     let moving = state.services.keys().filter(has_several).cloned().collect();
-    let (before, count) = (placement(world, &moving), world.workload.target + 1);
+    let before = placement(world, &moving);
+    let count = world.workload.target + 1;
     // A restore that is still in progress moves the tasks of its volume when it ends.
     let is_restoring = leader(world).state().given_up_volumes().any(|new| new.import.is_some() && !new.is_over);
     world.note(51, count.into(), || "a person asks for one more node".into());

@@ -16,7 +16,8 @@ pub fn run(threads: usize, budget: Duration) -> Result<usize, Vec<&'static str>>
     let mut survivors = Vec::new();
     for (mutant, name) in Mutant::ALL.iter().copied() {
         let began = Instant::now();
-        let (mut caught, mut histories) = (None, 0);
+        let mut caught = None;
+        let mut histories = 0;
         while caught.is_none() && began.elapsed() < budget {
             let results = runner::run(&Run {
                 origin: Origin { seed: 0, mix: Some(mutant), mutant: Some(mutant) },

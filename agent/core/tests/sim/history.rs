@@ -93,7 +93,8 @@ fn rest(world: &mut World) {
         Some((leader, world.placement(replica), replica.applied(), missing))
     };
     let end = world.now + REST_WITHIN_MS + if world.options.public { RENEWED_SOON_MS } else { 0 };
-    let (mut before, mut since) = (look(world), world.now);
+    let mut before = look(world);
+    let mut since = world.now;
     while world.now < since + world.options.rest_ms {
         world.run_until(world.now + LOOK_EVERY_MS);
         let after = look(world);

@@ -103,7 +103,9 @@ pub fn explain(history: &[Operation]) -> Option<Operation> {
     // The operations taken so far, in order. Each is stored with the key's value before it, so that the search can restore this value when
     // it backtracks.
     let mut path: Vec<(usize, Option<u64>)> = Vec::new();
-    let (mut value, mut ended, mut from) = (None, 0, 0);
+    let mut value = None;
+    let mut ended = 0;
+    let mut from = 0;
     let mut furthest: Option<Operation> = None;
     loop {
         if ended == must {
@@ -175,7 +177,8 @@ impl Done {
 /// Tests the checker itself with histories whose result is known, because a checker that accepts every history would find no error.
 pub fn check_the_checker() {
     let op = |act, began, ended| Operation { act, began, ended, hint: u64::MAX };
-    let (w, r) = (Act::Write, |value| Act::Read(Some(value)));
+    let w = Act::Write;
+    let r = |value| Act::Read(Some(value));
     let good: [&[Operation]; 5] = [
         &[],
         &[op(Act::Read(None), 1, Some(2)), op(w(1), 1, Some(9)), op(r(1), 3, Some(4)), op(Act::Delete(Some(true)), 10, Some(11))],

@@ -203,7 +203,8 @@ fn missing(results: &Results) -> Vec<String> {
 fn perform_plays(args: &Args) -> (usize, Vec<&'static str>) {
     let all = args.seed.is_none() && args.play.is_none() && args.run.origin.mix.is_none();
     let is_wanted = |name: &str| all || args.play.as_deref().is_some_and(|wanted| wanted == name || wanted == "all");
-    let (mut performed, mut failed) = (0, Vec::new());
+    let mut performed = 0;
+    let mut failed = Vec::new();
     for (name, text) in plays::PLAYS.iter().filter(|(name, _)| is_wanted(name)) {
         let lines = if args.trace { Lines::Printed } else { Lines::Off };
         performed += 1;
@@ -219,7 +220,8 @@ fn perform_plays(args: &Args) -> (usize, Vec<&'static str>) {
 }
 
 fn report(results: &Results, began: Instant) {
-    let (seconds, histories) = (began.elapsed().as_secs_f64(), results.histories());
+    let seconds = began.elapsed().as_secs_f64();
+    let histories = results.histories();
     println!("{histories} histories in {seconds:.1} s ({:.0} a second)", histories as f64 / seconds);
     println!("{:.0} events per history on average", results.counts.of(Count::Events) as f64 / results.passed.max(1) as f64);
     for (count, text) in Count::ALL {

@@ -59,7 +59,9 @@ pub fn utc(ms: u64) -> String {
 
 /// Formats a time in milliseconds since 1970, like `2026-12-22T14:30:05.250Z`.
 pub fn rfc3339(ms: u64) -> String {
-    let (at, second, milli) = (civil((ms / 60_000).cast_signed()), ms / 1000 % 60, ms % 1000);
+    let at = civil((ms / 60_000).cast_signed());
+    let second = ms / 1000 % 60;
+    let milli = ms % 1000;
     format!("{}-{:02}-{:02}T{:02}:{:02}:{second:02}.{milli:03}Z", at.year(), at.month(), at.day(), at.hour(), at.minute())
 }
 

@@ -85,7 +85,8 @@ impl PublicSpec {
         let (None, Some((first, others))) = (&self.routes, self.names.split_first()) else {
             return self.routes.as_deref().unwrap_or_default().into();
         };
-        let (password, timeout_ms) = (self.password.clone(), self.timeout_ms);
+        let password = self.password.clone();
+        let timeout_ms = self.timeout_ms;
         let main = PublicRoute { names: [first.clone()].into(), password, timeout_ms, ..PublicRoute::default() };
         let aliases = PublicRoute { names: others.into(), redirect: Some(first.clone()), ..PublicRoute::default() };
         [main, aliases].into_iter().filter(|route| !route.names.is_empty()).collect()

@@ -47,7 +47,8 @@ impl Default for BuildOptions {
 impl fmt::Display for BuildOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory = self.memory.map_or("half of the node's".into(), units::size);
-        let (deadline, cache) = (units::duration(self.deadline_ms), units::size(self.cache_bytes));
+        let deadline = units::duration(self.deadline_ms);
+        let cache = units::size(self.cache_bytes);
         write!(f, "memory {memory}, deadline {deadline}, cache {cache}, image {}", self.image)?;
         self.labels.iter().try_for_each(|(key, value)| write!(f, ", on {key}={value}"))
     }

@@ -97,7 +97,10 @@ mod tests {
     fn a_scope_is_read_as_it_was_written_but_only_from_kind_9_on() {
         let one = |name: &str| BTreeSet::from([name.to_owned()]);
         let descriptions = [("web".to_owned(), r#"{"name": "a b"}"#.to_owned())].into();
-        let (only, stay, networks, volumes) = (one("web"), one("db"), one("proxy"), one("media"));
+        let only = one("web");
+        let stay = one("db");
+        let networks = one("proxy");
+        let volumes = one("media");
         let scope = VersionScope { only, stay, ignores_order: true, keeps_images: true, networks, volumes, descriptions };
         let set = ModuleSet { files: [(MODULE.to_owned(), scope.text() + "newer words\n")].into(), ..ModuleSet::default() };
         assert_eq!(set.scope(), VersionScope::default());

@@ -44,7 +44,8 @@ pub fn sweep<'a>(
         let Some((Ok(digest), rest)) = name.split_once('.').map(|(hex, rest)| (format!("sha256:{hex}").parse(), rest)) else { continue };
         by_digest.entry(digest).or_default().push((rest.strip_prefix(UNUSED).and_then(|ms| ms.parse().ok()), name));
     }
-    let (mut marks, mut deleted) = (Vec::new(), Vec::new());
+    let mut marks = Vec::new();
+    let mut deleted = Vec::new();
     for (digest, mut objects) in by_digest {
         // A mark goes last, so that an interrupted sweep continues.
         objects.sort_unstable();
@@ -67,7 +68,10 @@ mod tests {
     fn a_file_is_deleted_only_after_no_backup_has_needed_it_for_the_whole_time() {
         let digest = Digest::new([7; 32]);
         let [piece, mark] = ["0", "unused-100"].map(|end| format!("{}.{end}", digest.hex()));
-        let (piece, mark, none, needed) = (piece.as_str(), mark.as_str(), BTreeSet::new(), BTreeSet::from([digest]));
+        let piece = piece.as_str();
+        let mark = mark.as_str();
+        let none = BTreeSet::new();
+        let needed = BTreeSet::from([digest]);
         assert_eq!(sweep([piece, "notes.txt"].into_iter(), &needed, 100, 50), (vec![], vec![]));
         assert_eq!(sweep([piece].into_iter(), &none, 100, 50), (vec![mark.into()], vec![]));
         for (needed, now_ms, deleted) in

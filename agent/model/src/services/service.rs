@@ -350,7 +350,10 @@ impl ServiceSpec {
         // The service's health check would fail, because this task does not run the service's program.
         let health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() });
         // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
-        let (after, schedule, public, restart_with) = (None, None, None, None);
+        let after = None;
+        let schedule = None;
+        let public = None;
+        let restart_with = None;
         let networks = self.networks.as_ref().map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
         let mut container = self.container.clone();
         container.iter_mut().flat_map(|container| &mut container.surroundings).for_each(|around| around.post_start = None);

@@ -86,7 +86,8 @@ impl TaskReport {
 
     /// The initial value for a task whose node has not reported it yet.
     pub fn pending(number: TaskNumber) -> TaskReport {
-        let (error, ports) = (String::new(), BTreeMap::new());
+        let error = String::new();
+        let ports = BTreeMap::new();
         TaskReport {
             number,
             state: TaskState::Pending,

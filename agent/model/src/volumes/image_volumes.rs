@@ -87,7 +87,8 @@ pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<S
         let is_ready = |name: &&str| sources(services[name]).iter().all(|source| !open.contains(&source.service.as_str()));
         let at = open.iter().position(is_ready).ok_or_else(|| VolumesFromError::Circle { service: open[0].into() })?;
         let name = open.remove(at);
-        let (mut borrowed, mut after) = (Vec::new(), Vec::new());
+        let mut borrowed = Vec::new();
+        let mut after = Vec::new();
         for VolumesFrom { service: source, read_only } in sources(services[name]) {
             let missing = || VolumesFromError::Unknown { service: name.into(), source: source.clone() };
             let other = services.get(source.as_str()).and_then(|spec| spec.container.as_ref()).ok_or_else(missing)?;
@@ -210,7 +211,8 @@ mod tests {
 
     #[test]
     fn a_service_whose_volume_has_a_disk_is_not_tied_to_its_node() {
-        let (name, mut a) = ("a".to_string(), spec("/db /config", "/db", "", 1));
+        let name = "a".to_string();
+        let mut a = spec("/db /config", "/db", "", 1);
         let with =
             |disks: &str| BackupOptions { disks: texts(disks).into_iter().map(|name| (name, 1)).collect(), ..BackupOptions::default() };
         let [none, own, both] = ["", "own", "own a--config"].map(|disks| roaming([(&name, &a)].into_iter(), &with(disks)));

@@ -76,7 +76,10 @@ impl FileList {
 
     fn read(&mut self, line: &str) -> Option<()> {
         let mut words = line.splitn(4, ' ');
-        let (kind, image, layer, path) = (words.next()?, words.next()?, words.next()?, words.next()?.to_owned());
+        let kind = words.next()?;
+        let image = words.next()?;
+        let layer = words.next()?;
+        let path = words.next()?.to_owned();
         let packed = || Some(PackedContent { image: image.parse().ok()?, layer: layer.parse().ok()? });
         match kind {
             "file" => _ = self.found.insert(path, LocalPathContent::File(packed()?)),
@@ -252,9 +255,10 @@ mod tests {
             ("./empty", LocalPathContent::Folder(None)),
             ("./", LocalPathContent::Folder(Some(ONE))),
         ];
-        let (fingerprints, overwrite) =
-            ([("./data".into(), ONE.layer)].into(), [("./a b.conf".into(), OverwriteConsent { id: 1, newest_volume: 2 })].into());
-        let (on_node, hidden) = ([("./src".into(), "/home/a b/src".into())].into(), ["/home/a b/src/.disco".into()].into());
+        let fingerprints = [("./data".into(), ONE.layer)].into();
+        let overwrite = [("./a b.conf".into(), OverwriteConsent { id: 1, newest_volume: 2 })].into();
+        let on_node = [("./src".into(), "/home/a b/src".into())].into();
+        let hidden = ["/home/a b/src/.disco".into()].into();
         FileList { found: found.map(|(path, found)| (path.to_owned(), found)).into(), fingerprints, overwrite, on_node, hidden }
     }
 
@@ -279,7 +283,8 @@ mod tests {
 
     #[test]
     fn a_folder_that_is_written_to_becomes_a_volume() {
-        let (file, volume) = (|| Some((Some(ONE), None)), |name: &str, packed| Some((packed, Some(name.to_owned()))));
+        let file = || Some((Some(ONE), None));
+        let volume = |name: &str, packed| Some((packed, Some(name.to_owned())));
         for (mounts, expected) in [
             (&["./a b.conf"][..], [file()].to_vec()),
             (&["./a b.conf:ro", "./data:ro"], [file(), file()].to_vec()),

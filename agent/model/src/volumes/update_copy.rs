@@ -48,7 +48,9 @@ impl UpdateCopy {
 
     fn sentences(&self) -> impl Iterator<Item = String> {
         let way_back = |(copy, update): (Option<EarlierCopy>, &str)| {
-            let (volume, at, command) = (&self.volume, utc(copy?.at_ms), restore_command(&self.volume, &copy?.snapshot()));
+            let volume = &self.volume;
+            let at = utc(copy?.at_ms);
+            let command = restore_command(&self.volume, &copy?.snapshot());
             Some(format!("volume {volume} was backed up before {update}, at {at}, and {command} brings that data back"))
         };
         self.failure().into_iter().chain([(self.earlier, "the earlier update"), (self.copy, "the update")].into_iter().filter_map(way_back))

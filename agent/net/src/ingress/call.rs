@@ -134,7 +134,8 @@ impl UpstreamCall {
         }
         // Some servers accept an upload before they have read it.
         let awaits_upload = self.status.is_success() && matches!(self.lease.line(), UpstreamConnection::Http1(_));
-        let (mut alarm, mut half_closed) = (DeadlineTimer::default(), None::<(u64, u64)>);
+        let mut alarm = DeadlineTimer::default();
+        let mut half_closed = None::<(u64, u64)>;
         poll_fn(|cx| match (self.upload.poll(cx, visitor), download.poll(cx, &mut self.body)) {
             (Poll::Pending, Poll::Ready(BodyStage::Done)) if awaits_upload => alarm.poll(cx, self.upload.deadline_ms()),
             (_, Poll::Ready(_)) | (Poll::Ready(BodyStage::SourceBroke), _) => Poll::Ready(()),

@@ -127,7 +127,8 @@ impl IngressCapacity {
     }
 
     pub(super) fn comfort(&self, comfort: OptionalBuffer) -> Option<CapacityPermit> {
-        let (account, price) = (&self.comforts[comfort as usize], ResourceCost::of(comfort.bytes()));
+        let account = &self.comforts[comfort as usize];
+        let price = ResourceCost::of(comfort.bytes());
         (account.get().bytes + price.bytes <= self.extra_bytes()).then(|| CapacityPermit::new(price, [Some(account.clone()), None, None]))
     }
 
@@ -156,7 +157,8 @@ impl IngressCapacity {
     }
 
     pub(super) fn note_refusal(&self, limit: &VisitorLimit, now_ms: u64) {
-        let (mut refused, mut reached) = (self.refused.get(), self.reached.borrow_mut());
+        let mut refused = self.refused.get();
+        let mut reached = self.reached.borrow_mut();
         refused[match limit {
             VisitorLimit::Memory => 0,
             VisitorLimit::Files => 1,

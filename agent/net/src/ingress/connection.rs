@@ -66,8 +66,11 @@ pub(super) async fn serve_http1(front: &ConnectionContext, wire: &Rc<WireStream>
 
 /// `None`: the visitor has left, or has been silent for too long.
 async fn next_request(front: &ConnectionContext, wire: &WireStream, was_answered: bool) -> Option<Result<RequestHead, HeadError>> {
-    let (idle_since_ms, mut begun_ms, mut large_head) = (now_ms(), None, None);
-    let (mut arrival, mut alarm) = (HeadScanner::default(), DeadlineTimer::default());
+    let idle_since_ms = now_ms();
+    let mut begun_ms = None;
+    let mut large_head = None;
+    let mut arrival = HeadScanner::default();
+    let mut alarm = DeadlineTimer::default();
     poll_fn(|cx| {
         loop {
             if let Some(request) = arrival.request(&mut wire.input.borrow_mut()).transpose() {
@@ -95,8 +98,14 @@ async fn next_request(front: &ConnectionContext, wire: &WireStream, was_answered
 pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStream>) {
     front.ticket.borrow_mut().raise(ResourceCost::HTTP2);
     let Some(mut connection) = Box::pin(begin_http2(wire)).await else { return };
-    let (mut alarm, mut idle_since_ms, mut was_answered, mut has_said_goodbye) = (DeadlineTimer::default(), None, false, false);
-    let (mut upload_begin, mut wide_window, mut is_blocked, mut unsent_heads) = (None, None, false, Vec::new());
+    let mut alarm = DeadlineTimer::default();
+    let mut idle_since_ms = None;
+    let mut was_answered = false;
+    let mut has_said_goodbye = false;
+    let mut upload_begin = None;
+    let mut wide_window = None;
+    let mut is_blocked = false;
+    let mut unsent_heads = Vec::new();
     poll_fn(|cx| {
         loop {
             while let Poll::Ready(accepted) = connection.poll_accept(cx) {
@@ -116,7 +125,8 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
                     };
                     unsent_heads.push(ticket);
                 }
-                let (own, mut visitor) = (front.clone(), Responder::http2(stream, upload, request.as_ref().ok()));
+                let own = front.clone();
+                let mut visitor = Responder::http2(stream, upload, request.as_ref().ok());
                 let serve = async move {
                     answer(&own, request, &mut visitor).await;
                     // Dropping an unfinished upload resets the stream, and curl loses an answer that arrives together with the reset.

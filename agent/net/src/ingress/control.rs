@@ -68,7 +68,8 @@ impl Control {
     /// If this process loses its connection to `discod links`, it closes the daemon's. The daemon then reconnects, asks which sockets are
     /// missing, and sends them.
     async fn serve(&self, stream: Async<UnixStream>) -> io::Result<()> {
-        let (shared, links) = (&self.shared, &self.shared.tasks.links);
+        let shared = &self.shared;
+        let links = &self.shared.tasks.links;
         // That loss must close the daemon's main connection, but no other. Queries arrive as the first message on separate connections, so
         // do not watch for it until after the first message.
         let mut received = frame::receive(&mut &stream).await?;
@@ -131,7 +132,8 @@ impl Control {
     }
 
     fn listen(&self, socket: TcpListener, is_secure: bool) -> io::Result<()> {
-        let (address, socket) = (socket.local_addr()?, Rc::new(prepare(socket)?));
+        let address = socket.local_addr()?;
+        let socket = Rc::new(prepare(socket)?);
         if is_secure {
             self.shared.secure_port.set(address.port());
         }

@@ -153,7 +153,8 @@ impl SupervisedProcess for IngressResources {
         }
         let seen: ReceivedSockets = lifecycle::ask(to, &Message::Look).await?;
         let problem = (!is_whole).then(|| "protected routes are closed until the upgrade has replaced `discod ingress`".into());
-        let (mut again, mut facts) = (None, IngressStatus { http: seen.http, https: seen.https, problem });
+        let mut again = None;
+        let mut facts = IngressStatus { http: seen.http, https: seen.https, problem };
         // Open the HTTPS port only if there is a certificate. Without one, every handshake would fail.
         for (secure, is_wanted) in [(false, true), (true, !table.certificates.is_empty())] {
             let known = if secure { &mut facts.https } else { &mut facts.http };

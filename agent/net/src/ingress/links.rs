@@ -29,7 +29,8 @@ impl Default for Links {
 impl Links {
     /// Uses this connection from now on. The future watches it for `until_lost`.
     pub(super) fn set(self: &Rc<Links>, stream: Async<UnixStream>) -> impl Future<Output = ()> + use<> {
-        let (links, stream) = (self.clone(), Rc::new(stream));
+        let links = self.clone();
+        let stream = Rc::new(stream);
         self.stream.replace(Some(stream.clone()));
         let _ = self.lost.1.try_recv();
         async move {

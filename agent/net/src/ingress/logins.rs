@@ -110,7 +110,8 @@ fn lines(known: &SecretValue) -> impl Iterator<Item = &[u8]> {
 async fn matching<'a>(mut hashed: impl Iterator<Item = &'a [u8]>, login: &[u8]) -> Option<&'a [u8]> {
     let (user, password) = login.split_at(login.iter().position(|byte| *byte == b':')?);
     let (line, hash) = hashed.find_map(|line| Some((line, line.strip_prefix(user)?.strip_prefix(b" ")?)))?;
-    let (password, hash) = (password[1..].to_vec(), String::from_utf8_lossy(hash).into_owned());
+    let password = password[1..].to_vec();
+    let hash = String::from_utf8_lossy(hash).into_owned();
     helpers::unblock(move || htpasswd::verify(&password, &hash)).await.then_some(line)
 }
 
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn a_known_login_passes_until_there_were_too_many_wrong_ones() {
-        let (logins, known) = (Logins::default(), SecretValue::new(b"anna:one\nben:t:wo\r\n".to_vec()));
+        let logins = Logins::default();
+        let known = SecretValue::new(b"anna:one\nben:t:wo\r\n".to_vec());
         let check = |from: &str, login: &str| {
             let shown = format!("Basic {}", STANDARD.encode(login));
             block_on(logins.check(from.parse().expect("an address"), "a.org", Some(shown.as_bytes()), None, &known))
@@ -150,9 +152,11 @@ mod tests {
 
     #[test]
     fn a_hash_admits_its_password_as_long_as_it_is_listed() {
-        let (logins, hash) = (Logins::default(), "$apr1$x7Qw2.aB$gf5AbUhVC0eTQyWRqTkD10");
+        let logins = Logins::default();
+        let hash = "$apr1$x7Qw2.aB$gf5AbUhVC0eTQyWRqTkD10";
         let passes = |login: &str, known: &str| {
-            let (shown, known) = (format!("Basic {}", STANDARD.encode(login)), SecretValue::new(known.into()));
+            let shown = format!("Basic {}", STANDARD.encode(login));
+            let known = SecretValue::new(known.into());
             matches!(
                 block_on(logins.check([10, 0, 0, 1].into(), "a.org", Some(shown.as_bytes()), None, &known)),
                 LoginVerdict::Welcome { .. }
@@ -166,7 +170,8 @@ mod tests {
 
     #[test]
     fn a_token_of_the_application_is_no_wrong_password_and_passes_after_a_login() {
-        let (logins, known) = (Logins::default(), SecretValue::new(b"anna:one".to_vec()));
+        let logins = Logins::default();
+        let known = SecretValue::new(b"anna:one".to_vec());
         let check =
             |host, shown: &[u8], cookie: Option<&[u8]>| block_on(logins.check([10, 0, 0, 1].into(), host, Some(shown), cookie, &known));
         (0..2 * WRONG_MAX).for_each(|_| assert_eq!(check("a.org", b"Bearer x", None), LoginVerdict::Ask));

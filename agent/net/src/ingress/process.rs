@@ -52,7 +52,9 @@ pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline) -> io
 }
 
 async fn until_unneeded(shared: Rc<IngressState>, control: Rc<Control>, watchdog: Option<Watchdog>, is_ours: impl Fn() -> bool) {
-    let (mut reached, mut peak_bytes, mut was_quiet) = (Vec::new(), 0, false);
+    let mut reached = Vec::new();
+    let mut peak_bytes = 0;
+    let mut was_quiet = false;
     loop {
         watchdog.iter().for_each(Watchdog::feed);
         let had_visitor = if was_quiet { shared.until_visitor(LOOK_MS_WHEN_QUIET).await } else { true };

@@ -116,14 +116,17 @@ impl RoutedRequest<'_> {
         {
             return Ok(denial);
         }
-        let (wanted, remembered) = (self.routed.sticky_task(&request.fields), self.routed.remembered_task(&request.fields));
+        let wanted = self.routed.sticky_task(&request.fields);
+        let remembered = self.routed.remembered_task(&request.fields);
         self.routed.rewrite(request);
         if let Some(protocol) = &upgrade {
             request.fields.add("connection", "upgrade");
             request.fields.add("upgrade", protocol);
         }
-        let (door, host) = (self.routed.door(&request.fields, upgrade.is_some()), self.routed.host.name());
-        let (quiet_ms, upload_bytes_max) = (self.routed.quiet_ms(&request.fields, door), self.routed.options().upload_bytes_max);
+        let door = self.routed.door(&request.fields, upgrade.is_some());
+        let host = self.routed.host.name();
+        let quiet_ms = self.routed.quiet_ms(&request.fields, door);
+        let upload_bytes_max = self.routed.options().upload_bytes_max;
         let goal = UpstreamChoice {
             service: &route.service,
             door,
@@ -146,7 +149,8 @@ impl RoutedRequest<'_> {
     }
 
     fn admit(&mut self, request: &RequestHead) -> Result<(), Box<Reply>> {
-        let (shared, table) = (&self.front.shared, self.front.shared.live.now());
+        let shared = &self.front.shared;
+        let table = self.front.shared.live.now();
         // Behind a proxy, visitors use its ports, not those of this node.
         self.routed.check(&table, request, if self.front.peer.is_proxy { 0 } else { shared.secure_port.get() })?;
         let mut price = ResourceCost::REQUEST.plus(ResourceCost::of(request.target.len() + request.fields.bytes()));
@@ -197,7 +201,8 @@ impl RoutedRequest<'_> {
         question.fields.retain(|name| !["x-original-url", "x-original-uri", "x-original-method"].iter().any(|it| is_alike(name, it)));
         question.fields.set("x-forwarded-method", request.method.as_str());
         question.fields.set("x-forwarded-uri", &request.target);
-        let (route, door) = (&self.routed.route, UpstreamPort { port: auth.port, is_secure: false, is_http2: false });
+        let route = &self.routed.route;
+        let door = UpstreamPort { port: auth.port, is_secure: false, is_http2: false };
         let tasks = route.auth_tasks.as_deref().unwrap_or_default();
         let goal = UpstreamChoice {
             service: &auth.service,

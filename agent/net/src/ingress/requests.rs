@@ -137,8 +137,10 @@ struct Record {
 
 impl Record {
     fn answered(&self) -> RequestRecord {
-        let (&Record { number, at_ms, status, task, bytes, .. }, (host, asked)) = (self, self.text.split_once(' ').unwrap_or_default());
-        let (address, host) = (self.address.map(|address| address.to_string()), Some(host.to_owned()));
+        let &Record { number, at_ms, status, task, bytes, .. } = self;
+        let (host, asked) = self.text.split_once(' ').unwrap_or_default();
+        let address = self.address.map(|address| address.to_string());
+        let host = Some(host.to_owned());
         RequestRecord { number, at_ms, asked: asked.to_owned(), status, took_ms: self.took_ms.into(), task, address, host, bytes }
     }
 }
@@ -177,7 +179,9 @@ impl RequestLog {
     }
 
     pub(super) fn begin(&self, route: Arc<IngressRoute>, address: IpAddr, host: &str, request: &RequestHead) -> RunningRequest<'_> {
-        let (mut text, method, path) = (self.known().spare.pop().unwrap_or_default(), request.method.as_str(), request.path());
+        let mut text = self.known().spare.pop().unwrap_or_default();
+        let method = request.method.as_str();
+        let path = request.path();
         // The rest of the path is a secret, also if no webhook has it.
         let path = if path.starts_with(WEBHOOKS) { WEBHOOKS } else { path };
         let path = if path.len() > REQUEST_PATH_CHARS_MAX { &path.chars().take(REQUEST_PATH_CHARS_MAX).collect::<String>() } else { path };
@@ -191,7 +195,8 @@ impl RequestLog {
     /// Returns the record's number.
     fn note(&self, service: &str, record: Record) -> u64 {
         let RequestsByService { services, kept, spare } = &mut *self.known();
-        let (at_ms, average) = (wall_ms(), *kept / services.len().max(1));
+        let at_ms = wall_ms();
+        let average = *kept / services.len().max(1);
         // `begin` is the current time in microseconds. So it is higher than all earlier numbers, because no service gets more than one
         // request per microsecond.
         let own = match services.get_mut(service) {
@@ -234,7 +239,8 @@ pub(super) struct RunningRequest<'a> {
 
 impl RunningRequest<'_> {
     pub(super) fn answer(&mut self, status: u16) {
-        let (text, took_ms) = (std::mem::take(&mut self.text), (now_ms() - self.begun_ms) as u32);
+        let text = std::mem::take(&mut self.text);
+        let took_ms = (now_ms() - self.begun_ms) as u32;
         let record = Record { text, status, took_ms, task: self.task, address: Some(self.address), ..Record::default() };
         self.number = Some(self.requests.note(&self.route.service, record));
     }

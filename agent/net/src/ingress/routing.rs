@@ -116,7 +116,8 @@ impl RouteMatch {
 
     /// Whether the service may take the path for one that another of its routes protects.
     fn passes_by(&self, guard: &IngressRoute, path: &str) -> bool {
-        let (own, is_same_host) = (&self.route.name, guard.name.host == self.route.name.host);
+        let own = &self.route.name;
+        let is_same_host = guard.name.host == self.route.name.host;
         if !is_same_host && guard.name.host != self.host.name() {
             return false;
         }
@@ -229,7 +230,9 @@ mod tests {
     fn only_a_declared_timeout_ends_a_quiet_grpc_call() {
         let quiet_ms = |kind: &str, has_default_timeout| {
             let options = Some(RouteOptions { protocol: TaskProtocol::H2c, ..RouteOptions::default() }.into());
-            let (name, service, tasks) = (PublicName::of_nodes(), "api".into(), Vec::new());
+            let name = PublicName::of_nodes();
+            let service = "api".into();
+            let tasks = Vec::new();
             let route = IngressRoute {
                 name,
                 service,

@@ -45,7 +45,8 @@ impl IngressState {
     /// # Errors
     /// The system's random number generator has failed.
     pub(super) fn new() -> io::Result<IngressState> {
-        let (live, room) = (Arc::<LiveTable>::default(), IngressCapacity::new(share::memory_bytes() as usize, share::files() as usize));
+        let live = Arc::<LiveTable>::default();
+        let room = IngressCapacity::new(share::memory_bytes() as usize, share::files() as usize);
         buffer::allow(room.extra_bytes());
         let (tasks, logins, requests, executor, connections, secure_port, is_retired, watcher) = Default::default();
         Ok(IngressState {

@@ -55,7 +55,8 @@ pub(super) enum HostForm {
 
 impl RoutingTable {
     pub(super) fn new(told: IngressTable) -> RoutingTable {
-        let (network, ordered) = (told.network, told.ordered);
+        let network = told.network;
+        let ordered = told.ordered;
         let mut table = RoutingTable {
             thumbprint: told.thumbprint,
             trusted_proxies: told.trusted_proxies,

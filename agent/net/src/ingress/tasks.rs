@@ -159,7 +159,8 @@ impl UpstreamPool {
     }
 
     async fn find(&self, visit: &UpstreamRequest, hold_ms: u64) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
-        let (last_ms, mut end_ms) = (now_ms().saturating_add(hold_ms), now_ms() + PATIENCE_MS);
+        let last_ms = now_ms().saturating_add(hold_ms);
+        let mut end_ms = now_ms() + PATIENCE_MS;
         loop {
             if self.held.borrow().iter().any(|(service, port)| *service == visit.target && *port == visit.port) {
                 // `discod links` may hear of the new task a moment later.

@@ -51,7 +51,8 @@ impl ProcessSetup {
     pub(crate) async fn start(&self, role: ResidentProcess, rank: ProcessRole) -> io::Result<()> {
         if self.is_service {
             let text = |path: &Path| path.to_string_lossy().into_owned();
-            let (folder, runner) = (text(&self.folder), text(&self.runner));
+            let folder = text(&self.folder);
+            let runner = text(&self.runner);
             let request = match (rank, role) {
                 (ProcessRole::Successor, _) => LinkRequest::BeginSuccessor { role, folder, runner },
                 (ProcessRole::Current, ResidentProcess::Ingress) => LinkRequest::BeginIngress { folder },

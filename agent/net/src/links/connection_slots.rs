@@ -52,7 +52,8 @@ impl ConnectionSlots {
     /// # Errors
     /// `QuotaExceeded`: a limit is reached.
     pub(super) fn take(&self, service: &str, target: &str) -> io::Result<ConnectionSlot<'_>> {
-        let (mut by_link, link) = (self.by_link.borrow_mut(), Rc::new((service.to_owned(), target.to_owned())));
+        let mut by_link = self.by_link.borrow_mut();
+        let link = Rc::new((service.to_owned(), target.to_owned()));
         let (link, own) = by_link.get_key_value(&link).map_or((link, 0), |(link, own)| (link.clone(), *own));
         let free = (self.max - self.taken.get()).min(if service.is_empty() { self.max / 2 - self.foreign.get() } else { self.max });
         if !is_within_share(own, free) {

@@ -137,7 +137,8 @@ mod tests {
 
     /// A task that sleeps after 900 s, and a clock in seconds.
     fn awake() -> (DemandTracker, impl Fn(u64) -> Instant) {
-        let (mut book, start) = (DemandTracker::new(7), Instant::now());
+        let mut book = DemandTracker::new(7);
+        let start = Instant::now();
         book.handle_table(&[(WEB, SleepableTask { after_ms: Some(900_000), ..SleepableTask::default() })].into(), start);
         book.handle_supply(&supply(0, AWAKE), start);
         (book, move |seconds| start + Duration::from_secs(seconds))

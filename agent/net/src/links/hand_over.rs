@@ -60,7 +60,8 @@ impl ProcessHandOver {
 
     /// Remembers a socket for a successor, as long as it is open.
     pub(super) fn keep<S: AsFd + 'static>(&self, listener: S) -> Rc<S> {
-        let (listener, mut open) = (Rc::new(listener), self.open.borrow_mut());
+        let listener = Rc::new(listener);
+        let mut open = self.open.borrow_mut();
         open.retain(|other| other.strong_count() > 0);
         open.push(Rc::<S>::downgrade(&listener));
         listener

@@ -16,7 +16,8 @@ const CLOSED_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Sends each new list, until another daemon asks or this process has no duties any more.
 pub(super) async fn serve(shared: &LinksState, stream: &Async<UnixStream>) -> io::Result<()> {
-    let ((look, looks), mut told) = (async_channel::bounded(1), Vec::new());
+    let (look, looks) = async_channel::bounded(1);
+    let mut told = Vec::new();
     shared.look_at_limits.replace(Some(look));
     while looks.recv().await.is_ok() {
         let mut limits = shared.places.reached();

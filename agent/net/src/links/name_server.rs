@@ -54,7 +54,8 @@ pub(super) async fn serve_udp(shared: Rc<LinksState>, socket: Async<UdpSocket>) 
     if rustix::net::sockopt::socket_recv_buffer_size(&socket).is_ok_and(|bytes| bytes < SOCKET_BYTES) {
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BYTES);
     }
-    let (socket, mut waiting) = (Rc::new(socket), Waiting::default());
+    let socket = Rc::new(socket);
+    let mut waiting = Waiting::default();
     let receive = |socket: &UdpSocket| {
         let buffer = &mut shared.buffers.borrow_mut().plain[..QUESTION_BYTES_MAX.into()];
         socket.recv_from(buffer).map(|(length, from)| (buffer[..length].to_vec(), from))
@@ -68,7 +69,8 @@ pub(super) async fn serve_udp(shared: Rc<LinksState>, socket: Async<UdpSocket>) 
             Decision::Ask(servers) => {
                 let Some(counted) = waiting.admit(from.ip()) else { continue };
                 // A socket that was replaced must close at once, or it would still get questions.
-                let (asking, socket) = (shared.clone(), Rc::downgrade(&socket));
+                let asking = shared.clone();
+                let socket = Rc::downgrade(&socket);
                 let pass_on = async move {
                     let answer = ask_outside(&asking, &servers, &question, true).await;
                     drop((socket.upgrade().map(|socket| socket.get_ref().send_to(&answer, from)), counted));

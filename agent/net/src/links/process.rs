@@ -52,8 +52,12 @@ pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline, folde
 
 /// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or no longer permitted.
 async fn follow(shared: &Rc<LinksState>, changes: &Receiver<()>, is_ours: impl Fn() -> bool) {
-    let (begun, mut listeners, mut offers, mut pause) = (Instant::now(), Listeners::default(), CarrierOffers::default(), AGAIN_FIRST);
-    let (mut rested, mut public) = (begun, PublicPorts::default());
+    let begun = Instant::now();
+    let mut listeners = Listeners::default();
+    let mut offers = CarrierOffers::default();
+    let mut pause = AGAIN_FIRST;
+    let mut rested = begun;
+    let mut public = PublicPorts::default();
     loop {
         offers.follow(shared);
         let has_table = !shared.setting().table.is_empty();

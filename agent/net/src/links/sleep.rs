@@ -34,7 +34,9 @@ pub(super) async fn serve(shared: &Rc<LinksState>, stream: &Async<UnixStream>) -
 }
 
 async fn tell(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -> io::Result<()> {
-    let ((look, looks), mut told, mut keepers) = (async_channel::bounded(1), None, BTreeMap::new());
+    let (look, looks) = async_channel::bounded(1);
+    let mut told = None;
+    let mut keepers = BTreeMap::new();
     let book = &shared.sleepers.book;
     shared.sleepers.look.replace(Some(look));
     while !shared.setting().table.sleepers.is_empty() && !looks.is_closed() {
@@ -59,7 +61,8 @@ struct KeepAwake {
 
 /// `keepers`: by the task here, the task that it needs, and the `sleep` of that one.
 fn keep_needed_awake(shared: &Rc<LinksState>, keepers: &mut BTreeMap<(TaskNumber, TaskNumber, u64), KeepAwake>) {
-    let (setting, mut before) = (shared.setting(), std::mem::take(keepers));
+    let setting = shared.setting();
+    let mut before = std::mem::take(keepers);
     for (task, sleeper) in setting.table.sleepers.iter().filter(|(task, _)| shared.sleepers.book.borrow().is_active(**task)) {
         for (target, after_ms) in &sleeper.needs {
             for endpoint in setting.table.targets.get(target).into_iter().flat_map(|target| &target.endpoints) {
@@ -72,7 +75,8 @@ fn keep_needed_awake(shared: &Rc<LinksState>, keepers: &mut BTreeMap<(TaskNumber
                         for_ingress: false,
                         is_request: false,
                     };
-                    let (has_tried, every) = (Rc::<Cell<bool>>::default(), Duration::from_millis(after_ms / 3));
+                    let has_tried = Rc::<Cell<bool>>::default();
+                    let every = Duration::from_millis(after_ms / 3);
                     let waking = keep_awake(shared.clone(), endpoint.clone(), open, every, has_tried.clone());
                     let impatience = stop_waiting(shared.clone(), has_tried.clone());
                     KeepAwake { has_tried, _waking: shared.executor.spawn(waking.or(impatience)) }

@@ -36,9 +36,11 @@ impl SleepHandle {
 
 impl Links {
     pub fn talk_about_sleep(&self, report: impl Fn(WakeDemand) + Send + Sync + 'static) -> SleepHandle {
-        let ((supplies, newer), place) = (async_channel::bounded(1), self.keeper.place.clone());
+        let (supplies, newer) = async_channel::bounded(1);
+        let place = self.keeper.place.clone();
         let talking = async move {
-            let (mut supply, mut pause) = (newer.recv().await.unwrap_or_default(), AGAIN_MIN);
+            let mut supply = newer.recv().await.unwrap_or_default();
+            let mut pause = AGAIN_MIN;
             loop {
                 let mut has_heard = false;
                 let hear = |demand| {

@@ -98,7 +98,8 @@ impl ProxyStatistics {
         traffic: &[ConnectionCounts],
         failure_of: impl Fn(NodeId) -> Option<LaneError>,
     ) -> Vec<LinkStatistics> {
-        let (table, mut all) = (&setting.table, ProxyStatistics(self.0.clone()));
+        let table = &setting.table;
+        let mut all = ProxyStatistics(self.0.clone());
         let members = || table.network.iter().flat_map(|network| &network.members);
         let here = || members().filter(|(_, member)| member.seats.iter().any(|seat| seat.node == setting.node));
         let links = table.links.iter().map(|link| (link.service.as_str(), &link.target));

@@ -50,7 +50,8 @@ struct Client {
 
 /// Runs for ever.
 pub(super) async fn run(shared: Rc<LinksState>) {
-    let (switch, mut client) = (&shared.switch, Client { shared: shared.clone(), serving: Vec::new(), pause: None, hosts: None });
+    let switch = &shared.switch;
+    let mut client = Client { shared: shared.clone(), serving: Vec::new(), pause: None, hosts: None };
     loop {
         until_changed(&shared, client.pause).await;
         client.slow_down();
@@ -123,8 +124,11 @@ impl Client {
     }
 
     async fn take_descriptors(&mut self, stream: &Async<UnixStream>, has_tun: bool) -> io::Result<()> {
-        let (shared, next) = (&self.shared, || descriptor::receive(stream));
-        let (udp, tcp, proxy) = (Async::new(next().await?.into())?, Async::new(next().await?.into())?, Async::new(next().await?.into())?);
+        let shared = &self.shared;
+        let next = || descriptor::receive(stream);
+        let udp = Async::new(next().await?.into())?;
+        let tcp = Async::new(next().await?.into())?;
+        let proxy = Async::new(next().await?.into())?;
         let tracked = File::from(next().await?);
         let tun = if has_tun { Some(Rc::new(Async::new(File::from(next().await?))?)) } else { None };
         self.serving = vec![
@@ -143,7 +147,8 @@ impl Client {
     async fn give_orders(&mut self, mut stream: &Async<UnixStream>, own: Ipv4Address) -> io::Result<()> {
         let shared = self.shared.clone();
         // Keep only the digest of the applied order, which is as large as the table.
-        let (switch, mut applied) = (&shared.switch, None::<Digest>);
+        let switch = &shared.switch;
+        let mut applied = None::<Digest>;
         while own_address(&shared) == Some(own) {
             let setting = shared.setting();
             if self.hosts.as_ref().is_none_or(|(hosts, _)| *hosts != setting.table.node_hosts) {

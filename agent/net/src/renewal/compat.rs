@@ -147,7 +147,8 @@ pub(super) async fn use_up_carriers(place: &ProcessSetup, socket: &Path, table: 
         errands.targets.insert(name.clone(), LinkDestination { endpoints, public_ports: vec![0], ..LinkDestination::default() });
         errands.ingress.push(name);
     }
-    let (to, names) = (resident::connect(socket).await?, errands.ingress.clone());
+    let to = resident::connect(socket).await?;
+    let names = errands.ingress.clone();
     links::give_table(place, &to, errands).await?;
     frame::send(&mut &to, &links::Message::Visits).await?;
     for target in names {
@@ -164,11 +165,13 @@ impl ResidentProcesses {
     /// # Errors
     /// A process does not answer.
     pub async fn prepare_for(&self, kinds_known: u32) -> io::Result<()> {
-        let (place, home) = (self.place(), self.place().home(ResidentProcess::Links));
+        let place = self.place();
+        let home = self.place().home(ResidentProcess::Links);
         let Some(table) = self.links.keeper.table().filter(|_| kinds_known <= KINDS_KNOWN) else { return Ok(()) };
         home.predecessors()?;
         let Some(socket) = resident::compat::stand_in(&home) else { return Ok(()) };
-        let (pid, newer) = (super::about(ResidentProcess::Links, &socket).await?.pid, resident::connect(&socket).await?);
+        let pid = super::about(ResidentProcess::Links, &socket).await?.pid;
+        let newer = resident::connect(&socket).await?;
         resident::compat::demote(&home, pid)?;
         let step_back = async {
             let older = place.connect(ResidentProcess::Links).await?;

@@ -147,11 +147,13 @@ impl ResidentProcesses {
     }
 
     async fn renew(&self, role: ResidentProcess, current: &ProcessInfo) -> io::Result<()> {
-        let (place, home) = (self.place(), self.place().home(role));
+        let place = self.place();
+        let home = self.place().home(role);
         place.start(role, ProcessRole::Successor).await?;
         // The successor must show that it works before it gets sockets at which connections wait.
         about(role, &home.next()).await?;
-        let (from, to) = (place.connect(role).await?, resident::connect(&home.next()).await?);
+        let from = place.connect(role).await?;
+        let to = resident::connect(&home.next()).await?;
         let listeners = match current.program.is_empty() {
             true => compat::listeners(place, current.pid).await,
             false => Some(within(ANSWERS_WITHIN, listeners(&from)).await?),
@@ -215,7 +217,8 @@ impl ResidentProcesses {
 
     /// Makes a predecessor stop accepting connections, and gives it what it needs for its open ones. Returns its id.
     async fn retire(&self, role: ResidentProcess, socket: &Path) -> io::Result<u32> {
-        let (process, to) = (about(role, socket).await?, resident::connect(socket).await?);
+        let process = about(role, socket).await?;
+        let to = resident::connect(socket).await?;
         let is_unaware = process.program.is_empty();
         if role == ResidentProcess::Ingress {
             // Requests still arrive on its connections, and they must follow the routes and passwords of today.

@@ -106,7 +106,8 @@ impl InspectedProcess {
     pub fn tcp_sockets(&self) -> io::Result<Vec<RawFd>> {
         let mut numbers = Vec::new();
         for entry in fs::read_dir(format!("/proc/{}/fd", self.pid))? {
-            let (entry, mut protocol) = (entry?, [0; 32]);
+            let entry = entry?;
+            let mut protocol = [0; 32];
             match rustix::fs::getxattr(entry.path(), "system.sockprotoname", &mut protocol) {
                 Ok(_) if protocol.starts_with(b"TCP") => {
                     numbers.extend(entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()))
@@ -145,7 +146,8 @@ mod tests {
 
     #[test]
     fn only_listening_sockets_are_taken_and_only_from_the_named_users() {
-        let (pid, user) = (std::process::id(), syscall::effective_uid());
+        let pid = std::process::id();
+        let user = syscall::effective_uid();
         let open = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = open.local_addr().expect("it is bound");
         let _connection = (std::net::TcpStream::connect(address).expect("it listens"), open.accept().expect("a connection waits"));

@@ -201,7 +201,8 @@ impl ProcessFiles<'_> {
         }
         // The daemon has named the folder, and could put another one at that path at any moment. So work only in the one that was checked.
         let folder = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(self.folder)?;
-        let (about, checked) = (folder.metadata()?, PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd())));
+        let about = folder.metadata()?;
+        let checked = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
         let owner = (daemon != syscall::effective_uid()).then(|| (daemon, about.gid()));
         if owner.is_some() && about.uid() != daemon {
             return Err(io::Error::other(format!("{} does not belong to the daemon", self.folder.display())));
@@ -300,7 +301,8 @@ mod tests {
         let home = ProcessFiles { folder: folder.path(), role: ResidentProcess::Ingress };
         let bind = |path: PathBuf| listen(&path, None).expect("the folder is ours");
         let predecessors = || home.predecessors().expect("the folder is ours");
-        let (_first, _second) = (bind(home.current()), bind(home.next()));
+        let _first = bind(home.current());
+        let _second = bind(home.next());
         assert_eq!(fs::metadata(home.current()).expect("it was made").mode() & 0o777, 0o600);
         home.name_old(&home.current(), 7).expect("the folder is ours");
         assert!(predecessors().is_empty(), "half a promotion must not retire the current process");

@@ -148,7 +148,8 @@ pub fn is_lookup_answered(host: &str) -> bool {
     let Ok(host) = std::ffi::CString::new(host) else { return false };
     // SAFETY: all-zero hints are valid, the arguments outlive the call, and the list is freed only if the call has made one.
     unsafe {
-        let (hints, mut list) = (std::mem::zeroed::<libc::addrinfo>(), std::ptr::null_mut());
+        let hints = std::mem::zeroed::<libc::addrinfo>();
+        let mut list = std::ptr::null_mut();
         let code = libc::getaddrinfo(host.as_ptr(), std::ptr::null(), &raw const hints, &raw mut list);
         if code == 0 {
             libc::freeaddrinfo(list);

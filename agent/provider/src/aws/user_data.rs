@@ -137,10 +137,8 @@ mod tests {
         let mut shell = process::Command::new("sh").arg("-n").stdin(process::Stdio::piped()).spawn().expect("sh starts");
         shell.stdin.take().expect("the stream is a pipe").write_all(script.as_bytes()).expect("the process reads its input");
         assert!(shell.wait().expect("the shell exits").success());
-        let (from, to) = (
-            script.find("data_dir").expect("the script has a config"),
-            script.find("END_OF_CONFIG\nsed").or(script.rfind("END_OF_CONFIG")),
-        );
+        let from = script.find("data_dir").expect("the script has a config");
+        let to = script.find("END_OF_CONFIG\nsed").or(script.rfind("END_OF_CONFIG"));
         let start = script[..from].rfind("END_OF_CONFIG'\n").expect("the config is in a heredoc") + "END_OF_CONFIG'\n".len();
         let config: toml::Table = script[start..to.expect("the heredoc ends")].parse().expect("the config is TOML");
         assert_eq!(config["cluster_name"].as_str(), Some("it's \"mine\""));

@@ -62,7 +62,8 @@ mod tests {
         let skippable = [&0x184D_2A50_u32.to_le_bytes()[..], &3_u32.to_le_bytes(), b"toc"].concat();
         let frames =
             [(skippable.clone(), ""), (frame(b"one", 20), "one"), (skippable.clone(), ""), (frame(b"two", 20), "two"), (skippable, "")];
-        let (mut packed, mut plain) = (Vec::new(), Vec::new());
+        let mut packed = Vec::new();
+        let mut plain = Vec::new();
         for (frame, text) in frames {
             // With less than four bytes, the format is not known yet.
             let cuts = (packed.len() + 1).max(4)..packed.len() + frame.len();

@@ -66,7 +66,9 @@ impl<R: Read> Tar<R> {
     /// # Errors
     /// The archive cannot be read, is damaged, or contains an unsupported kind of entry.
     pub fn next_entry(&mut self) -> io::Result<Option<Entry>> {
-        let (mut long_path, mut long_link, mut pax) = (None, None, Vec::new());
+        let mut long_path = None;
+        let mut long_link = None;
+        let mut pax = Vec::new();
         loop {
             self.skip()?;
             let Some(header) = self.header()? else { return Ok(None) };
@@ -221,7 +223,8 @@ fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
         let record = records.get(space + 1..length).and_then(|record| record.strip_suffix(b"\n")).ok_or_else(malformed)?;
         records = &records[length..];
         let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(malformed)?;
-        let (key, value) = (&record[..equals], &record[equals + 1..]);
+        let key = &record[..equals];
+        let value = &record[equals + 1..];
         // Timestamps may have a fractional part, which we discard.
         let whole = || std::str::from_utf8(value).ok().and_then(|text| text.split('.').next()?.parse::<i64>().ok()).ok_or_else(malformed);
         let positive = || whole().and_then(|number| u64::try_from(number).map_err(|_| malformed()));

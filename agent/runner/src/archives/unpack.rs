@@ -219,7 +219,8 @@ impl Layer {
             FolderAction::Undescribed(path) => {
                 let above = self.below.iter().rev().filter_map(|digest| File::open(layers::path(&self.folder, digest)).ok());
                 let Some(like) = above.filter_map(|layer| open(&layer, &path).ok()).next() else { return Ok(()) };
-                let (about, folder) = (files::fstat(&like)?, open(&unfinished.folder, &path)?);
+                let about = files::fstat(&like)?;
+                let folder = open(&unfinished.folder, &path)?;
                 if syscall::effective_uid() == 0 {
                     files::fchown(&folder, Some(Uid::from_raw(about.st_uid)), Some(Gid::from_raw(about.st_gid)))?;
                 }

@@ -319,7 +319,8 @@ fn mounted_at(mounts: &str, own: &str) -> Option<PathBuf> {
             return None;
         }
         let mut fields = before.split(' ').skip(3);
-        let (root, at) = (fields.next()?, fields.next()?);
+        let root = fields.next()?;
+        let at = fields.next()?;
         let below = own.strip_prefix(root.trim_end_matches('/'))?;
         Some(Path::new(at).join(below.trim_start_matches('/')))
     })

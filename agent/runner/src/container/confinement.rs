@@ -64,7 +64,8 @@ fn confine(process: &ProcessPlan) -> Result<ProcessUser, RunnerError> {
         filter_calls(&seccomp::filter(process.capabilities)).map_err(cannot("filter its system calls"))?;
     }
     chdir(&*process.cwd).map_err(cannot(format!("enter {}", process.cwd)))?;
-    let (uid, gid) = (Uid::from_raw(who.uid), Gid::from_raw(who.gid));
+    let uid = Uid::from_raw(who.uid);
+    let gid = Gid::from_raw(who.gid);
     if isatty(io::stdin()) {
         // Make the user the terminal's owner, because some programs reopen their terminal by its path.
         let _ = fchown(io::stdin(), Some(uid), None);

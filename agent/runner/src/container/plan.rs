@@ -235,7 +235,8 @@ impl ContainerPlan {
         for name in surroundings.sysctls.keys() {
             check_sysctl(name, container.host_network).map_err(|why| format!("cannot set {name}: {why}"))?;
         }
-        let (mut limits, files) = (surroundings.limits.clone(), Some(container.files_max.unwrap_or(FILES_MAX)));
+        let mut limits = surroundings.limits.clone();
+        let files = Some(container.files_max.unwrap_or(FILES_MAX));
         limits.entry("nofile".into()).or_insert(Ulimit { soft: files, hard: files });
         let process = ProcessPlan {
             waits,

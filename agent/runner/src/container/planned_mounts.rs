@@ -110,7 +110,8 @@ pub(super) fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &Tas
         all.push(PlannedMount { source, path: CACHE.into(), read_only: false, content: VolumeContent::Nothing, merges: Vec::new() });
     }
     if order.spec.key_access().is_some() || order.spec.mounts_docker_socket() {
-        let (source, path) = (MountOrigin::KeySocket(order.number.0), key_socket::INSIDE.into());
+        let source = MountOrigin::KeySocket(order.number.0);
+        let path = key_socket::INSIDE.into();
         all.push(PlannedMount { source, path, read_only: true, content: VolumeContent::Nothing, merges: Vec::new() });
     }
     all.sort_by_key(|one| one.path.split('/').count());

@@ -107,7 +107,10 @@ impl PendingContainer {
                 Ok(())
             }
             Err(why) => {
-                let (child, mut task, means, reason) = (self.child, self.task, self.means, with_causes(&why));
+                let child = self.child;
+                let mut task = self.task;
+                let means = self.means;
+                let reason = with_causes(&why);
                 let undo = move || {
                     drop(child);
                     cleanup::clean(&mut task);

@@ -57,7 +57,8 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     if let Err(error) = syscall::lower_priority(NICE) {
         log::warn!("cannot lower the priority of this process: {error}");
     }
-    let (mut stream, mut runner) = (UnixStream::from(files), UnixStream::from(runner));
+    let mut stream = UnixStream::from(files);
+    let mut runner = UnixStream::from(runner);
     let Ok(Some(order)) = receive::<ChildOrder>(&mut stream) else { return ExitCode::FAILURE };
     let mut files = RemoteRepository::new(stream, order.reports_progress);
     let outcome = carry_out(&order, &path, NodeFolder::from_arguments(arguments), &mut files, &mut runner);
@@ -109,7 +110,8 @@ fn carry_out(
     {
         files.will_copy(&data);
     }
-    let (began, mut paused_at) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut paused_at = None;
     let mut pause = |on: bool| {
         if on {
             paused_at = Some(began.elapsed());
@@ -158,7 +160,8 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut RemoteRepository) -> 
     if !files.list("snapshots").map_err(unreached())?.is_empty() {
         return Ok(());
     }
-    let (room, data) = (files.room().map_err(unreached())?, look(path)?);
+    let room = files.room().map_err(unreached())?;
+    let data = look(path)?;
     files.will_copy(&data);
     let Some((why, is_full)) = size_refusal(&order.name, &data, room, order.is_first) else { return Ok(()) };
     files.is_full |= is_full;

@@ -135,7 +135,9 @@ impl RepositoryStorage for RemoteRepository {
 
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
         self.ask(FileRequest::List(folder.into()))?;
-        let (mut files, mut bytes, bytes_max) = (Vec::new(), 0, memory_bytes_max());
+        let mut files = Vec::new();
+        let mut bytes = 0;
+        let bytes_max = memory_bytes_max();
         while let Some(part) = self.next()? {
             if let FileAnswer::Files(some) = part {
                 bytes += some.iter().map(|file| (size_of_val(file) + file.0.len()) as u64).sum::<u64>();

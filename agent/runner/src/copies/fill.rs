@@ -95,7 +95,8 @@ impl Work<'_> {
     fn catch_up(&self, files: &mut RemoteRepository, secret: &RepositorySecret, snapshot: &str) -> Result<(), RunnerError> {
         // The earlier data may be too large for a new size, or its file system may be damaged. It can be fetched again.
         let mounted = self.open().or_else(|_| self.delete().and_then(|()| self.open())).map_err(unwritten)?;
-        let (data, notes) = (mounted.as_ref().map_or_else(|| self.volume(), loop_volume::DetachedMount::data), self.notes());
+        let data = mounted.as_ref().map_or_else(|| self.volume(), loop_volume::DetachedMount::data);
+        let notes = self.notes();
         let on_node = File::open(&self.folder).and_then(free_space::left).map_err(unwritten)?;
         let (_, inside) = free_space::size(data.parent().unwrap_or(&data)).map_err(unwritten)?;
         let unfinished = UnfinishedRestore { data: &data, notes: &notes, room: on_node.min(inside) };
@@ -135,7 +136,9 @@ impl Work<'_> {
 /// `size`: set if the volume's size is the limit, and not the node's disk.
 fn no_room(needed: u64, room: u64, size: Option<u64>) -> String {
     let place = size.map_or_else(|| "on the node's disk".into(), |bytes| format!("into the volume's `size` of {}", units::size(bytes)));
-    let (needed, room, hint) = (units::size(needed), units::size(room), if size.is_none() { " (`disco node df`)" } else { "" });
+    let needed = units::size(needed);
+    let room = units::size(room);
+    let hint = if size.is_none() { " (`disco node df`)" } else { "" };
     format!("the data does not fit {place}: it needs at least {needed}, perhaps much more, and there is room for {room}{hint}")
 }
 

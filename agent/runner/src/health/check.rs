@@ -86,7 +86,8 @@ impl Checks {
             .or_else(|| task.order.awaited_ports.clone().map(Plan::Ports))
             .or_else(|| (!hooks.is_empty()).then(|| Plan::Ports(AwaitedPorts::All(Default::default()))))?;
         let secrets = if needs_none { Some(TaskSecrets::new()) } else { secrets };
-        let (messages, spawner) = (messages.clone(), spawner.clone());
+        let messages = messages.clone();
+        let spawner = spawner.clone();
         let pid = task.has_own_network().then_some(task.pid);
         Some(Checks {
             plan,
@@ -153,7 +154,8 @@ async fn keep_checking(
         Plan::Health(plan, _) => (Duration::from_millis(plan.every_ms), false),
         Plan::Ports(_) => (Duration::MAX, true),
     };
-    let (mut pause, mut fails) = (first_pause, !passed);
+    let mut pause = first_pause;
+    let mut fails = !passed;
     while !(ends && passed) {
         async_io::Timer::after(pause.min(every)).await;
         let began = Instant::now();

@@ -94,7 +94,8 @@ async fn get(
         let request = format!("GET {path} HTTP/1.1\r\n{}\r\n", headers.lines(address, is_public));
         let failed = |error: io::Error| format!("{address} does not answer: {error}");
         stream.write_all(request.as_bytes()).await.map_err(failed)?;
-        let (mut answer, mut length) = ([0; ANSWER_BYTES], 0);
+        let mut answer = [0; ANSWER_BYTES];
+        let mut length = 0;
         while length < ANSWER_BYTES && !answer[..length].contains(&b'\n') {
             match stream.read(&mut answer[length..]).await.map_err(failed)? {
                 0 => break,

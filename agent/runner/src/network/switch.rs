@@ -94,7 +94,8 @@ pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io:
     // An earlier release has made other rules.
     let mut is_first = true;
     loop {
-        let (folder, renews) = (folder.clone(), std::mem::take(&mut is_first));
+        let folder = folder.clone();
+        let renews = std::mem::take(&mut is_first);
         if let Err(error) = switch.with(move |switch| switch.mend().and(reconnect(&folder, renews))).await {
             log::warn!("cannot restore the rules for containers on this machine: {error}");
         }

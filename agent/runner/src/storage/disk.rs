@@ -85,7 +85,8 @@ pub fn check(path: &Path) -> io::Result<()> {
 pub fn carry_out(path: &Path, order: &DiskOrder) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
     let (_locked, true) = try_lock(&beside(path, SIZE_LOCK))? else { return Err(io::Error::other("its file system is being checked")) };
-    let (old, new) = (DiskOrderRecord::read(path)?, DiskOrderRecord { turn: order.turn, is_open: order.opens, id: order.id.clone() });
+    let old = DiskOrderRecord::read(path)?;
+    let new = DiskOrderRecord { turn: order.turn, is_open: order.opens, id: order.id.clone() };
     if old.as_ref().is_some_and(|old| old.turn > new.turn) {
         return Err(io::Error::other("the node has already received a newer order for this disk"));
     }

@@ -189,7 +189,8 @@ pub(super) fn fill_file(file: &File, path: &Path) -> io::Result<()> {
 /// # Errors
 /// As [`mount`].
 pub fn attach(path: &Path) -> io::Result<PathBuf> {
-    let (mounted, folder) = (mount(path)?, beside(path, MOUNT));
+    let mounted = mount(path)?;
+    let folder = beside(path, MOUNT);
     fs::create_dir_all(&folder)?;
     move_mount(&mounted.0, "", CWD, &folder, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
     Ok(folder)

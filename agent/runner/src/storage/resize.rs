@@ -47,7 +47,8 @@ enum Attempt {
 pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u64>) -> io::Result<()> {
     let mut since = Instant::now();
     loop {
-        let (runner, path) = (runner.clone(), path.clone());
+        let runner = runner.clone();
+        let path = path.clone();
         match helpers::unblock(move || attempt(&path, size, Some((&runner, number)))).await? {
             Attempt::Done => return Ok(()),
             Attempt::Locked => since = Instant::now(),
@@ -163,7 +164,8 @@ fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
 
 /// Copies the files into a new folder or file, which then takes the volume's place.
 fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
-    let (spare, data) = (beside(path, SPARE), count(path, None)?);
+    let spare = beside(path, SPARE);
+    let data = count(path, None)?;
     if !data.exists {
         // No task has filled the volume yet.
         fs::remove_file(path)?;

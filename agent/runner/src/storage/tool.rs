@@ -43,7 +43,8 @@ pub(super) fn code(mut command: Command, input: &File, fine: i32) -> io::Result<
         }
         _ => io::Error::other(format!("cannot run `{name}`: {error}")),
     })?;
-    let (mut errors, mut said) = (child.stderr.take().expect("the stream is a pipe"), Vec::new());
+    let mut errors = child.stderr.take().expect("the stream is a pipe");
+    let mut said = Vec::new();
     let read = (&mut errors).take(SAID_BYTES_MAX).read_to_end(&mut said).and_then(|_| io::copy(&mut errors, &mut io::sink()));
     let status = child.wait()?;
     read?;

@@ -89,7 +89,8 @@ impl LogReader {
 
     /// The next lines, oldest first; empty if there are none now.
     pub fn next_lines(&mut self) -> io::Result<VecDeque<LogLine>> {
-        let (mut lines, mut bytes) = (VecDeque::new(), 0);
+        let mut lines = VecDeque::new();
+        let mut bytes = 0;
         while lines.len() < BATCH_LINES && bytes < BATCH_BYTES {
             let Some(line) = self.next_line()? else { break };
             bytes += line.text.len();
@@ -100,7 +101,8 @@ impl LogReader {
 
     /// The oldest line that was not read yet; `None` if there is none now.
     pub fn next_line(&mut self) -> io::Result<Option<LogLine>> {
-        let (since, follow) = (self.wanted.since_ms, self.wanted.follow);
+        let since = self.wanted.since_ms;
+        let follow = self.wanted.follow;
         for cursor in &mut self.cursors {
             cursor.fill(since, follow)?;
         }
@@ -113,7 +115,8 @@ impl LogReader {
 /// The next lines of one log for a receiver outside the cluster, from the `LogLine::end` of an earlier one. See `LineFilter::follow`.
 pub fn from_offset(kept: &KeptLog, offset: u64, follow: bool) -> io::Result<Vec<LogLine>> {
     let mut cursor = Cursor { offset, ..Cursor::open(format!("{}.{}", kept.service, kept.number.0), kept, &LineFilter::default())? };
-    let (mut lines, mut bytes) = (Vec::new(), 0);
+    let mut lines = Vec::new();
+    let mut bytes = 0;
     // Larger than a reader's batch, because each one costs a round trip.
     while lines.len() < 8 * BATCH_LINES && bytes < 2 * BATCH_BYTES {
         cursor.fill(0, follow)?;
@@ -141,7 +144,8 @@ impl Cursor {
     fn open(id: String, kept: &KeptLog, wanted: &LineFilter) -> io::Result<Cursor> {
         let source = LogFile::in_folder(&kept.folder);
         let file = plain_file::open(&source.log)?;
-        let (looks, begin) = (source.looks()?, file::begin(&file)?);
+        let looks = source.looks()?;
+        let begin = file::begin(&file)?;
         let mut offset = if wanted.tail == 0 { begin } else { tail(&file, begin, file.metadata()?.len(), wanted.tail)? };
         // Skip lines that ended before `since_ms`. A `TimeMark` records how long the log was at a certain time. Stop at the first look at or
         // after `since_ms`, because if the clock was set back, looks further on in the list may have earlier times.
@@ -218,7 +222,8 @@ impl Cursor {
 
 /// Returns the offset at which the last `lines` lines begin. Considers only the part of the file from offset `begin` to offset `length`.
 fn tail(file: &File, begin: u64, length: u64, lines: u32) -> io::Result<u64> {
-    let (mut at, mut left) = (length, u64::from(lines));
+    let mut at = length;
+    let mut left = u64::from(lines);
     let mut piece = vec![0; PIECE];
     while at > begin {
         let from = at.saturating_sub(PIECE as u64).max(begin);
@@ -273,7 +278,8 @@ mod tests {
     fn lines_since_a_time_are_found_without_reading_older_ones() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let log = LogFile::in_folder(folder.path());
-        let (long, many) = ("x".repeat(TASK_LOG_LINE_BYTES_MAX * 5 / 2), "a line\n".repeat(5_000));
+        let long = "x".repeat(TASK_LOG_LINE_BYTES_MAX * 5 / 2);
+        let many = "a line\n".repeat(5_000);
         // An unfinished line, a line above the maximum length, and a clock that was set back.
         let grown = [
             (10, "one\ntwo\n"),

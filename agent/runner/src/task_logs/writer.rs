@@ -76,7 +76,8 @@ impl LogWriter {
         DirBuilder::new().recursive(true).mode(0o700).create(&logs)?;
         let lock = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(logs.join(".mover"))?;
         lock.lock()?;
-        let (hold, alarm) = (Hold(hold.into()), StallAlarm::of(alarm));
+        let hold = Hold(hold.into());
+        let alarm = StallAlarm::of(alarm);
         let mut mover = LogWriter { runner, hold, alarm, logs, sources: Vec::new(), tidy_at: None, waiting: VecDeque::new(), _lock: lock };
         // The runner set the alarm when it started this process.
         mover.alarm.stop()?;
@@ -342,7 +343,8 @@ impl LoggedPipe {
 
     /// The message that tells the runner about lost output, if one is due: after the first loss, and each time the amount has doubled.
     fn news(&mut self) -> Option<FromLogWriter> {
-        let (total, reported) = (self.lost_in_total, self.lost_reported);
+        let total = self.lost_in_total;
+        let reported = self.lost_reported;
         if total.bytes == 0 || total.bytes < 2 * reported.bytes || total == reported {
             return None;
         }

@@ -146,7 +146,9 @@ impl Running {
     /// Reaps the program. The processes that it left behind go to the task `heir`; without one, they are killed. Only the first call does
     /// this. The work continues even if the caller drops the future.
     fn finish(&self, heir: Option<Arc<TaskFile>>) -> impl Future<Output = ProcessExit> + Send + 'static {
-        let (pid, group, first) = (self.pid, self.group.clone(), !self.is_over.swap(true, Ordering::Relaxed));
+        let pid = self.pid;
+        let group = self.group.clone();
+        let first = !self.is_over.swap(true, Ordering::Relaxed);
         let status = helpers::unblock(move || {
             if !first {
                 return None;
@@ -260,7 +262,9 @@ type Ours = (File, File, Option<File>);
 type Ends = ([File; 3], Ours);
 
 fn pipes() -> io::Result<Ends> {
-    let ((input, to), (from, output), (errors, error)) = (io::pipe()?, io::pipe()?, io::pipe()?);
+    let (input, to) = io::pipe()?;
+    let (from, output) = io::pipe()?;
+    let (errors, error) = io::pipe()?;
     let file = |end: OwnedFd| File::from(end);
     let theirs = [file(input.into()), file(output.into()), file(error.into())];
     Ok((theirs, (file(to.into()), file(from.into()), Some(file(errors.into())))))
@@ -285,7 +289,8 @@ fn new_terminal(uid: Option<u32>) -> io::Result<(OwnedFd, OwnedFd)> {
 /// Connects a program with a terminal of this size.
 fn terminal((ours, theirs): (OwnedFd, OwnedFd), size: TerminalSize) -> io::Result<Ends> {
     resize(&ours, size)?;
-    let (ours, theirs) = (File::from(ours), File::from(theirs));
+    let ours = File::from(ours);
+    let theirs = File::from(theirs);
     Ok(([theirs.try_clone()?, theirs.try_clone()?, theirs], (ours.try_clone()?, ours, None)))
 }
 

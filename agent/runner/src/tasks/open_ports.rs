@@ -21,7 +21,9 @@ const QUICK_CHANGES: u32 = 50;
 
 /// Reports the ports of a container's network whenever they change, until the container has ended. `pid`: one of its processes.
 pub(crate) async fn watch(pid: u32, first_pause: Duration, report: impl Fn(Vec<u16>)) {
-    let (mut known, mut changed, mut changes) = (None, Instant::now(), 0);
+    let mut known = None;
+    let mut changed = Instant::now();
+    let mut changes = 0;
     loop {
         match helpers::unblock(move || ports_of(pid)).await {
             Ok(ports) if known.as_ref() != Some(&ports) => {
@@ -50,7 +52,8 @@ pub(crate) fn ports_of(pid: u32) -> io::Result<Vec<u16>> {
     }
     let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}"));
     // A kernel without IPv6 has only the first file.
-    let (tcp, tcp6) = (read("tcp")?, read("tcp6").unwrap_or_default());
+    let tcp = read("tcp")?;
+    let tcp6 = read("tcp6").unwrap_or_default();
     let ports: BTreeSet<u16> = [tcp, tcp6].iter().flat_map(|table| table.lines().filter_map(listening_port)).collect();
     Ok(ports.into_iter().take(LISTENING_PORTS_MAX).collect())
 }

@@ -155,7 +155,8 @@ impl WatchedTask {
         }
         let is_in_doubt = has_run && self.task.stopping.is_none() && self.task.may_end_for_good();
         if is_in_doubt {
-            let (tasks, number) = (self.tasks.clone(), self.task.number());
+            let tasks = self.tasks.clone();
+            let number = self.task.number();
             search(move || tasks.set_doubt(number, true)).await;
         }
         self.other_processes(&mut stop).await;
@@ -236,9 +237,12 @@ impl WatchedTask {
             }
             return;
         }
-        let (mut signalled, mut alone, mut pause) = (false, 0, LOOK_FIRST);
+        let mut signalled = false;
+        let mut alone = 0;
+        let mut pause = LOOK_FIRST;
         while alone < ALONE_LOOKS {
-            let (task, is_child) = (self.task.clone(), self.is_child);
+            let task = self.task.clone();
+            let is_child = self.is_child;
             let mut others = search(move || kill::living(&task, is_child)).await.unwrap_or_default();
             others.retain(|(pid, _)| *pid != self.task.pid);
             alone = if others.is_empty() { alone + 1 } else { 0 };
@@ -264,7 +268,8 @@ impl WatchedTask {
         let until = monotonic() + deadline.saturating_duration_since(Instant::now());
         self.task.stopping = Some(StopRecord { signal, until_ms: until.as_millis() as u64 });
         self.task.failure = stop.failure.clone();
-        let (tasks, task) = (self.tasks.clone(), self.task.clone());
+        let tasks = self.tasks.clone();
+        let task = self.task.clone();
         if let Err(error) = search(move || tasks.write(&task)).await {
             log::warn!("cannot record that task {} was asked to stop: {error}", self.task.id());
         }
@@ -302,7 +307,8 @@ impl WatchedTask {
         let mut signalled = BTreeSet::new();
         let mut pause = LOOK_FIRST;
         while stop.told_group != Some(SIGKILL) && stop.deadline.is_none_or(|deadline| Instant::now() < deadline) {
-            let (task, is_child) = (self.task.clone(), self.is_child);
+            let task = self.task.clone();
+            let is_child = self.is_child;
             let left = search(move || kill::living(&task, is_child)).await.unwrap_or_default();
             if left.is_empty() {
                 return;
@@ -311,7 +317,8 @@ impl WatchedTask {
                 stop.ask(&wish);
             }
             let new: Vec<(u32, u64)> = left.into_iter().filter(|process| signalled.insert(*process)).collect();
-            let (signal, except) = (i32::try_from(wish.signal).unwrap_or(SIGTERM), stop.told_group.map(|_| self.task.pid));
+            let signal = i32::try_from(wish.signal).unwrap_or(SIGTERM);
+            let except = stop.told_group.map(|_| self.task.pid);
             kill::signal_each(&new, signal, except);
             let look = async {
                 async_io::Timer::after(pause).await;
@@ -331,7 +338,10 @@ impl WatchedTask {
     /// takes. Once a task is reported as ended, the cluster starts it again, and any remaining processes would run alongside the new copy.
     async fn finish(&self, seen: Option<ProcessExit>) -> TaskEvent {
         loop {
-            let (mut task, tasks, cgroups, is_child) = (self.task.clone(), self.tasks.clone(), self.cgroups.clone(), self.is_child);
+            let mut task = self.task.clone();
+            let tasks = self.tasks.clone();
+            let cgroups = self.cgroups.clone();
+            let is_child = self.is_child;
             if let Some(event) = search(move || try_finish(&mut task, is_child, seen, &tasks, cgroups.as_deref())).await {
                 return event;
             }

@@ -121,7 +121,8 @@ impl BindingState {
     }
 
     fn fetch(&self, id: u64, request: fetch::Request, secrets: Value) {
-        let (events, confined) = (self.events.clone(), self.confined);
+        let events = self.events.clone();
+        let confined = self.confined;
         let done = move |result| drop(events.send(Event::Fetched { id, result }));
         self.fetches.start(Box::new(move || fetch::start(request, secrets, confined, done)));
     }
@@ -200,7 +201,8 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
 
 /// `host(op, JSON of the arguments)`: returns a promise of the host's answer.
 fn host(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    let (op, bridge) = (string(args, 0, context)?, bridge(context));
+    let op = string(args, 0, context)?;
+    let bridge = bridge(context);
     let args = json(args, 1, context)?;
     let (id, promise) = bridge.request(format!("{op}()"), context)?;
     if let Err(e) = bridge.line.try_send(&ToHost::Operation { id, op: op.clone(), args }) {
@@ -321,7 +323,8 @@ fn mode(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> 
 /// `check_service(name, JSON of the spec)`: throws if the spec is wrong. The check happens while the script's call is still on the stack,
 /// so that the exception points to the script's line. Returns a normalized text, which is identical for equivalent specs.
 fn check_service(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    let (name, spec) = (string(args, 0, context)?, json(args, 1, context)?);
+    let name = string(args, 0, context)?;
+    let spec = json(args, 1, context)?;
     let spec = spec::parse(&name, &spec).map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsString::from(format!("{spec:?}").as_str()).into())
 }

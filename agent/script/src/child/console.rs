@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn too_many_lines_are_replaced_by_their_number() {
-        let (mut console, start) = (Console::default(), Instant::now());
+        let mut console = Console::default();
+        let start = Instant::now();
         let shown: usize = (0..10_000).map(|i| console.handle_line("log", format!("line {i}"), start).len()).sum();
         assert_eq!(shown, SCRIPT_CONSOLE_LINES_PER_SECOND_MAX);
         assert_eq!(console.handle_tick(start + WINDOW / 2), Lines::new());
@@ -126,7 +127,8 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_run_and_of_a_line_are_limited() {
-        let (mut console, mut now) = (Console::default(), Instant::now());
+        let mut console = Console::default();
+        let mut now = Instant::now();
         let mut bytes = 0;
         for _ in 0..1000 {
             now += WINDOW;

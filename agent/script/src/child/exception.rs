@@ -46,7 +46,9 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
     let mut word = |key: &str| {
         error.get(js_string!(key), context).ok().and_then(|v| v.as_string().map(|s| s.to_std_string_lossy())).unwrap_or_default()
     };
-    let (name, message, stack) = (word("name"), word("message"), word("stack"));
+    let name = word("name");
+    let message = word("message");
+    let stack = word("stack");
     let message = match (name.as_str(), message.as_str()) {
         (name, "") => name.to_owned(),
         ("", message) => message.to_owned(),

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn jobs_beyond_the_maximum_wait_in_order() {
-        let (lane, started) = (JobQueue::new(2), Rc::new(RefCell::new(Vec::new())));
+        let lane = JobQueue::new(2);
+        let started = Rc::new(RefCell::new(Vec::new()));
         let job = |i| {
             let started = Rc::clone(&started);
             Box::new(move || started.borrow_mut().push(i))

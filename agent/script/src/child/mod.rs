@@ -119,7 +119,8 @@ impl Executor {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the first frame is not `start`"));
         };
         let (sender, events) = mpsc::channel();
-        let (reading, to_main) = (socket.try_clone()?, sender.clone());
+        let reading = socket.try_clone()?;
+        let to_main = sender.clone();
         thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || read_frames(&reading, &to_main))?;
         let line = HostChannel::new(socket);
         let bridge = Rc::new(BindingState::new(Rc::new(Jobs::default()), line, sender, home, commands_max, rehearsal, confined));

@@ -54,7 +54,8 @@ pub(super) fn start(request: Value, done: impl FnOnce(Result<Value, String>) + C
         Ok(child) => child,
         Err(e) => return done(Err(format!("cannot run `{}`: {e}", request.program))),
     };
-    let (spare, program) = (done.clone(), request.program.clone());
+    let spare = done.clone();
+    let program = request.program.clone();
     let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
         let timeout = Duration::from_millis(request.timeout_ms.unwrap_or(EXTERNAL_COMMAND_TIMEOUT_MS));
         done(watch(child, request.stdin.unwrap_or_default().into_bytes(), timeout).map_err(|why| format!("`{}` {why}", request.program)));
@@ -122,8 +123,11 @@ impl From<io::Error> for RunError {
 /// Writes the program's input and reads its output at the same time, until the program has ended. Then reads the rest of the output, for at
 /// most [`LAST_OUTPUT`].
 fn talk(child: &mut Child, mut input: &[u8], deadline: Instant) -> Result<(Vec<u8>, Vec<u8>), RunError> {
-    let (mut stdin, mut out, mut err) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdin = child.stdin.take();
+    let mut out = child.stdout.take();
+    let mut err = child.stderr.take();
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     let mut process = Some(ProcessHandle::of_child(child.id())?);
     let mut until = deadline;
     while process.is_some() || out.is_some() || err.is_some() {

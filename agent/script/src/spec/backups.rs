@@ -47,7 +47,8 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, Strin
 
 /// Like [`read`], with the option `storage` of the cluster: it names the bucket of `to: "s3"`, and makes that the default.
 pub(crate) fn with_storage(declared: &Value, storage: &Value) -> Result<Option<Box<BackupOptions>>, String> {
-    let (mut backups, to) = (read(declared)?, &declared["backups"]["to"]);
+    let mut backups = read(declared)?;
+    let to = &declared["backups"]["to"];
     if storage.is_object() && (to.is_null() || to == OWN) {
         let path = storage["bucket"].as_str().unwrap_or_default().into();
         backups.get_or_insert_default().bucket = Some(Bucket { path, ..Bucket::default() });

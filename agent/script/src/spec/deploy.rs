@@ -36,7 +36,8 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
     let most = NAME_BYTES_MAX - SERVICE_PREFIX.len();
     let project = ProjectName::parse(project).filter(|_| is_new_name(project) && project.len() <= most);
     let project = project.ok_or_else(|| format!("name a project other than the first, with 1 to {most} letters, digits, `-` and `_`"))?;
-    let (name, fields) = (service_of(&project), Fields::of(options, "", KNOWN, &[])?);
+    let name = service_of(&project);
+    let fields = Fields::of(options, "", KNOWN, &[])?;
     // It calls the managers at their own addresses, which may be loopback addresses.
     let task = json!({
         "image": BUILDER, "command": ["disco", "__deploy"], "network": "host", "init": true, "image_volumes": false,

@@ -72,7 +72,8 @@ pub(super) fn map(at: &str, value: &Value) -> Result<BTreeMap<String, String>, S
 }
 
 pub(super) fn integer<T: TryFrom<u64> + Into<u64> + Copy>(at: &str, value: &Value, min: T, max: T) -> Result<T, String> {
-    let (least, most): (u64, u64) = (min.into(), max.into());
+    let least: u64 = min.into();
+    let most: u64 = max.into();
     let number = whole(value).filter(|number| (least..=most).contains(number));
     let number = number.and_then(|number| T::try_from(number).ok());
     number.ok_or_else(|| format!("`{at}` must be a whole number from {least} to {most}, not {}", shown(value)))

@@ -111,7 +111,8 @@ mod tests {
     }
 
     fn assert_agrees(declared: &DeclaredZone, changes: &[(i64, i64)]) {
-        let (name, zone) = (&declared.name, declared.offsets().expect("the rule is valid"));
+        let name = &declared.name;
+        let zone = declared.offsets().expect("the rule is valid");
         let expected = |minute: i64| changes[changes.partition_point(|(from, _)| *from <= minute).saturating_sub(1)].1;
         let around = changes[1..].iter().flat_map(|(at, _)| [at - 1, *at]);
         for minute in (changes[0].0..UNTIL_S / 60).step_by(60 * 1_440).chain(around) {

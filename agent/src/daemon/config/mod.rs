@@ -452,8 +452,10 @@ impl Sources {
 
     fn provider(&self) -> Result<Option<ProviderConfig>, ConfigError> {
         let kind = self.take("provider.kind", |raw| ["local", "aws", "script"].into_iter().find(|kind| raw.text() == Some(kind)))?;
-        let (root, binary) = (self.take_path("provider.root")?, self.take_path("provider.binary")?);
-        let (region, endpoint) = (self.take("provider.region", RawValue::region)?, self.take("provider.endpoint", RawValue::endpoint)?);
+        let root = self.take_path("provider.root")?;
+        let binary = self.take_path("provider.binary")?;
+        let region = self.take("provider.region", RawValue::region)?;
+        let endpoint = self.take("provider.endpoint", RawValue::endpoint)?;
         let Some(kind) = kind else {
             let keys = ["provider.root", "provider.binary", "provider.region", "provider.endpoint"];
             let stray = keys.iter().find_map(|name| self.settings.get(name));

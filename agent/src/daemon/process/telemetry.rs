@@ -197,7 +197,8 @@ struct Stamp(u64);
 impl std::fmt::Display for Stamp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let at = UtcDateTime::UNIX_EPOCH.saturating_add(time::Duration::milliseconds(self.0.cast_signed()));
-        let (date, (hour, minute, second, ms)) = (at.date(), at.as_hms_milli());
+        let date = at.date();
+        let (hour, minute, second, ms) = at.as_hms_milli();
         write!(f, "{date}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
     }
 }

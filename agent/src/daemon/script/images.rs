@@ -86,7 +86,8 @@ pub(super) async fn resolve<'a>(
     backups: Option<&BackupOptions>,
     services: impl Iterator<Item = (&'a String, &'a mut ServiceSpec)>,
 ) -> Result<Vec<String>, String> {
-    let (mut services, mut warnings): (Vec<_>, _) = (services.collect(), Vec::new());
+    let mut services: Vec<_> = services.collect();
+    let mut warnings = Vec::new();
     let mut found: BTreeMap<String, Digest> = BTreeMap::new();
     let mut volumes: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for (service, spec) in &mut services {

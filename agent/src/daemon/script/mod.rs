@@ -238,7 +238,8 @@ impl Runner {
 
     async fn call(&mut self, id: u64, call: &ScriptCall) {
         let ops = ScriptFunctions::new(self.replica.clone(), &self.node_facts, call, self.client, self.sequence);
-        let (replica, words) = (self.replica.clone(), self.words.clone());
+        let replica = self.replica.clone();
+        let words = self.words.clone();
         let interrupted = async {
             loop {
                 match words.recv().await {
@@ -314,7 +315,8 @@ impl Runner {
                 if let Err(why) = self.node_facts.complete_bucket(&mut declaration) {
                     return Ok(Err(why));
                 }
-                let (is_plan, files) = (is_plan(call), FileList::of(&call.modules.files));
+                let is_plan = is_plan(call);
+                let files = FileList::of(&call.modules.files);
                 if (is_plan || !call.images.stay)
                     && let Err(why) = self.can_run_containers(&declaration).await
                 {

@@ -105,7 +105,8 @@ impl ScriptFunctions {
     /// This node as scripts see it; null if the cluster's state does not contain it.
     pub(crate) async fn this_node(&self) -> Value {
         let Ok(status) = self.status().await else { return Value::Null };
-        let (nodes, id) = (json::nodes(&to_proto::status(status)), self.node.to_string());
+        let nodes = json::nodes(&to_proto::status(status));
+        let id = self.node.to_string();
         nodes.into_iter().find(|node| node["id"] == id).unwrap_or_default()
     }
 
@@ -124,7 +125,8 @@ impl ScriptFunctions {
             "cluster.usage" => script_queries::usage(&self.api, &self.project).await,
             "service.logs" => script_queries::logs(&self.api, self.principal(), &self.project, args).await,
             "service.status" => {
-                let (services, name) = (self.services().await?, text_argument("name"));
+                let services = self.services().await?;
+                let name = text_argument("name");
                 services.into_iter().find(|service| service["name"] == name).ok_or_else(|| format!("there is no service `{name}`"))
             }
             "key.get" => match self.read(Query::ProjectKey { project: self.project.clone(), key: text_argument("key") }).await? {
@@ -150,7 +152,8 @@ impl ScriptFunctions {
             "key.set" => self.change(ProjectChange::KvSet { key: text_argument("key"), value: text_argument("value").into_bytes() }).await,
             "key.delete" => self.change(ProjectChange::KvDelete(text_argument("key"))).await,
             "service.set" => {
-                let (name, mut spec) = (text_argument("name"), Box::new(read_service(&text_argument("name"), &args["spec"])?));
+                let name = text_argument("name");
+                let mut spec = Box::new(read_service(&text_argument("name"), &args["spec"])?);
                 let registries = Registries { images: &self.images, replica: &self.replica, project: &self.project, is_plan: false, keeps_images: false, without_login: Default::default() };
                 images::resolve(&registries, &self.known_images, &self.files, None, [(&name, &mut *spec)].into_iter()).await?;
                 self.project.use_full_names(&mut spec);

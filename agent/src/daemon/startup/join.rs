@@ -139,7 +139,9 @@ impl<'a> JoinApplicant<'a> {
     /// # Errors
     /// A seed refused this node permanently or sent an invalid reply, or a file cannot be written.
     pub(in crate::daemon) async fn round(&mut self, seeds: &[String]) -> Result<SeedRound, JoinError> {
-        let (mut asked, mut others, mut seen) = (0, Vec::new(), SeedSearchResult::default());
+        let mut asked = 0;
+        let mut others = Vec::new();
+        let mut seen = SeedSearchResult::default();
         let addresses = disco_provider::seeds::resolve(seeds).await;
         let is_unlisted = addresses.iter().any(|one| one.parse::<SocketAddr>().is_ok()) && !addresses.contains(&self.join_request.address);
         for address in addresses {

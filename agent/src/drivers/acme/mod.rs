@@ -104,7 +104,8 @@ impl Session {
         let pkcs8 = || PrivatePkcs8KeyDer::from(key.as_bytes().to_vec());
         Key::from_pkcs8_der(pkcs8()).map_err(|error| not_now(&format!("the account's key cannot be used: {error}")))?;
         let open = |may_register: bool| {
-            let (keys, url) = ((Key::from_pkcs8_der(pkcs8())?, PrivateKeyDer::Pkcs8(pkcs8())), authority.url.clone());
+            let keys = (Key::from_pkcs8_der(pkcs8())?, PrivateKeyDer::Pkcs8(pkcs8()));
+            let url = authority.url.clone();
             let builder = Account::builder_with_http(Box::new(http.clone()));
             if may_register { block_on(builder.create_from_key(keys, url)) } else { block_on(builder.from_key(keys, url)) }
         };
@@ -249,7 +250,8 @@ fn validity(certificate: &[u8]) -> Result<(u64, u64), String> {
 
 /// Converts an error to a step result. The result says whether the order has failed for good or can be tried again.
 fn failure(authority: &str, http: &Http, error: Error) -> CertificateResult {
-    let (host, wait_ms) = (host_of(authority), http.retry_after().map(milliseconds));
+    let host = host_of(authority);
+    let wait_ms = http.retry_after().map(milliseconds);
     match error {
         // After `badNonce`, the same request may be sent again (RFC 8555, section 6.5). `instant_acme` has already tried three times, so
         // leave the next attempt to the leader.

@@ -38,7 +38,8 @@ pub(super) async fn make(api: &Api, index: u64) -> Result<Replies<v1::BackupPiec
 
 /// Stores the backup and its images in the bucket, and reports the result to the replica as `BackupUploaded`.
 pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (BucketAccess, PlainBackup)) {
-    let (spawner, api) = (api.peers.spawner(), api.clone());
+    let spawner = api.peers.spawner();
+    let api = api.clone();
     let upload = async move {
         let outcome = store(&api, &access, backup).await;
         api.replica.report(Input::BackupUploaded { id, outcome });
@@ -66,7 +67,8 @@ fn sealed(PlainBackup { key, content, .. }: PlainBackup) -> io::Result<Vec<u8>> 
 pub(super) async fn restore(api: &Api, mut pieces: Streaming<v1::BackupPiece>) -> Result<v1::Done, Status> {
     let _one_at_a_time =
         api.snapshots.try_lock().ok_or_else(|| refuse("busy", "this node is already receiving a program or a snapshot"))?;
-    let (mut content, mut nodes) = (Vec::new(), 0);
+    let mut content = Vec::new();
+    let mut nodes = 0;
     while let Some(piece) = programs::next(&mut pieces).await? {
         if content.len() + piece.data.len() > BACKUP_BYTES_MAX {
             return Err(refuse("limit", format!("a backup has at most {BACKUP_BYTES_MAX} bytes")));

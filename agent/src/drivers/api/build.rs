@@ -100,7 +100,8 @@ impl Build {
     }
 
     async fn until_started(&self) -> Result<(v1::Task, v1::Status), Status> {
-        let (since, mut told) = (Instant::now(), String::new());
+        let since = Instant::now();
+        let mut told = String::new();
         loop {
             Timer::after((since.elapsed() / 8).clamp(LOOK_SOON, LOOK_LATE)).await;
             let status = self.api.leaders_status(Principal::Admin).await?;
@@ -151,7 +152,8 @@ impl Build {
 impl Drop for Build {
     fn drop(&mut self) {
         // If this fails, the node still ends the task: with its program, or when none has come for a minute.
-        let (api, remove) = (self.api.clone(), Op::ServiceRemove(v1::ServiceName { name: self.service.clone() }));
+        let api = self.api.clone();
+        let remove = Op::ServiceRemove(v1::ServiceName { name: self.service.clone() });
         self.api.peers.spawner().0.spawn(async move { write(&api, remove).await }).detach();
     }
 }

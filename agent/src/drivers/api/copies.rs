@@ -235,7 +235,8 @@ impl CopyEndpoint {
     }
 
     pub(super) async fn send(&mut self, piece: Vec<u8>) -> Result<(), Status> {
-        let (what, input) = (self.what, &self.input);
+        let what = self.what;
+        let input = &self.input;
         let late = async {
             async_io::Timer::after(SILENCE_MAX).await;
             Err(gone(what, "has stopped accepting data"))

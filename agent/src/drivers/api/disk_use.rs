@@ -39,7 +39,8 @@ pub(super) async fn filled(api: &Api, paths: &[String]) -> Vec<String> {
     static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
     let mut filled = Vec::new();
     for path in paths {
-        let (turn, owned) = (TURN.lock().await, PathBuf::from(path));
+        let turn = TURN.lock().await;
+        let owned = PathBuf::from(path);
         let seen = helpers::unblock(move || (disk::is_filled(&owned), turn).0).await;
         // What the daemon may not read, the runner may. If neither can tell, the path at least is not known to be missing.
         if match seen {

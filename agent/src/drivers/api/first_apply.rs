@@ -59,7 +59,8 @@ async fn apply(channel: &Channel, folder: &Path) -> Result<(), Status> {
     let path = folder.join(CONTENTS);
     let bytes = helpers::unblock(move || fs::read(path)).await?;
     let carried = v1::CarriedProject::decode(&bytes[..]).map_err(|error| Status::data_loss(error.to_string()))?;
-    let (client, mut version) = (u64::from_be_bytes(disco_pki::random_bytes()), carried.version.unwrap_or_default());
+    let client = u64::from_be_bytes(disco_pki::random_bytes());
+    let mut version = carried.version.unwrap_or_default();
     if let Some(admin) = carried.admin {
         channel.admin_client().issue_admin(v1::IssueAdminRequest { client, sequence: 1, ..admin }).await?;
     }

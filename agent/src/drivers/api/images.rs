@@ -58,7 +58,8 @@ pub(super) async fn documents(api: &Api, asked: v1::ImageQuery) -> Result<v1::Im
 /// `busy`: this node is already sending the maximum number of files. `not_found`: no node has the file.
 pub(super) async fn file(api: &Api, asked: v1::ImageFileRequest) -> Result<Replies<v1::FilePiece>, Status> {
     let query = asked.image.unwrap_or_default();
-    let (image, file) = (digest(&query.digest)?, digest(&asked.digest)?);
+    let image = digest(&query.digest)?;
+    let file = digest(&asked.digest)?;
     let place = api.image_files.clone().try_acquire_arc();
     let place = place.ok_or_else(|| refuse("busy", "this node is already sending as many image files as it can"))?;
     let chunks = match api.images.open_file(file, asked.offset).await {
@@ -107,9 +108,11 @@ fn may_ask_others(api: &Api, asked: &v1::ImageQuery) -> bool {
 /// # Errors
 /// The request is malformed. The stream ends with an error if the image cannot be copied.
 pub(super) fn copy(api: &Arc<Api>, asked: v1::CopyImageRequest) -> Result<Replies<v1::CopyProgress>, Status> {
-    let (image, from) = (digest(&asked.digest)?, from_proto::node_id(&asked.node)?);
+    let image = digest(&asked.digest)?;
+    let from = from_proto::node_id(&asked.node)?;
     let percent = Arc::new(AtomicU32::new(0));
-    let (images, shared_percent) = (api.images.clone(), percent.clone());
+    let images = api.images.clone();
+    let shared_percent = percent.clone();
     let copying = api.peers.spawner().0.spawn(async move {
         images.copy(image, (from, &asked.address), |percent| shared_percent.store(percent.into(), Ordering::Relaxed)).await
     });

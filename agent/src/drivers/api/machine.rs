@@ -42,7 +42,8 @@ pub(super) async fn here(api: &Api, asked: &v1::MachineRequest) -> Result<v1::Ma
     }
     let Some((docker, after)) = api.docker.as_ref().zip(asked.containers_after.as_ref()) else { return Ok(reply) };
     let (containers, trouble) = docker.containers();
-    let (mut left, mut bytes) = (containers.into_iter().filter(|container| container.name > *after).map(shown), 0);
+    let mut left = containers.into_iter().filter(|container| container.name > *after).map(shown);
+    let mut bytes = 0;
     while bytes < PAGE_BYTES
         && let Some(container) = left.next()
     {

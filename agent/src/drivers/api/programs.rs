@@ -51,7 +51,8 @@ impl Api {
             self.snapshots.try_lock().ok_or_else(|| refuse("busy", "this node is already receiving a program or a snapshot"))?;
         self.activity.note(ActivityKind::Asked);
         let (sender, received) = async_channel::bounded(AHEAD);
-        let (programs, total) = (self.programs.clone(), first.total);
+        let programs = self.programs.clone();
+        let total = first.total;
         let taken = helpers::unblock(move || programs.take(&digest, total, &received));
         let mut left = first.total;
         let mut piece = Some(first);
@@ -188,12 +189,15 @@ impl Api {
     }
 
     async fn program_reply(&self) -> Result<v1::ProgramReply, Status> {
-        let (programs, status, member) = (self.programs.clone(), self.own_status().await?, self.member().await?);
+        let programs = self.programs.clone();
+        let status = self.own_status().await?;
+        let member = self.member().await?;
         let own = helpers::unblock(move || programs.own()).await.map_err(refused)?;
         let record = self.programs.record();
         let returned = record.returned.unwrap_or_default();
         let (checked_index, checked_digest) = member.checked.unwrap_or_default();
-        let (old, runner) = (self.renewals.old(), self.runner.program_of_service().await.unwrap_or_default());
+        let old = self.renewals.old();
+        let runner = self.runner.program_of_service().await.unwrap_or_default();
         let is_next = |old: &OldProcess| match old.why {
             OldProcessCause::NeedsRoot | OldProcessCause::FollowsRunner => runner == own.as_str(),
             _ => old.why == OldProcessCause::Pending,

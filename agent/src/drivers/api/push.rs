@@ -117,7 +117,8 @@ impl Push {
         self.tell(Progress::Ready(v1::Done {})).await;
         let image = self.receive(archive).await?;
         let (managers, missing) = self.copy_to_managers(&image).await?;
-        let (digest, bytes) = (image.digest.to_string(), image.bytes);
+        let digest = image.digest.to_string();
+        let bytes = image.bytes;
         let set = v1::ImageSet { name: self.name.clone(), digest: digest.clone(), bytes, architectures: image.architectures.clone() };
         let index = write(&self.api, Op::ImageSet(set)).await?;
         Ok(v1::ImagePushed { name: self.name.clone(), digest, bytes, managers, missing, index })
@@ -162,7 +163,8 @@ impl Push {
             nodes.into_iter().filter(|node| node.member.is_some()).partition(|node| node.id == self.api.node);
         let from =
             here.first().map(|node| (node.id, node.address.clone())).ok_or_else(|| refuse("not_a_manager", "this node is a worker"))?;
-        let (mut managers, mut missing) = (here.into_iter().map(|node| node.name).collect::<Vec<_>>(), Vec::new());
+        let mut managers = here.into_iter().map(|node| node.name).collect::<Vec<_>>();
+        let mut missing = Vec::new();
         let mut copying = Vec::new();
         for node in others {
             if node.state == NodeState::Lost {

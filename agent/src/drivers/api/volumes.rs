@@ -58,7 +58,8 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
             let status = api.leaders_status(principal).await?;
             let named = status.volumes.iter().chain(&status.given_up_volumes).find(|v| v.name == ask.name && v.number == ask.number);
             let volume = named.ok_or_else(|| refuse("not_found", format!("there is no volume `{}`", ask.name)))?;
-            let (place, api) = (place_of(&status, &volume.node)?, api.clone());
+            let place = place_of(&status, &volume.node)?;
+            let api = api.clone();
             // A reply must begin within a time limit, and counting the files can take longer than that. So return the stream at once, and
             // send the result on it later.
             let look = on_node(api, place, ask, nothing());

@@ -80,7 +80,9 @@ impl BucketFiles {
     /// Writes the content to an unnamed temporary file. Returns the file and its SHA-256.
     fn spooled(&self, content: &mut dyn Read) -> io::Result<(File, String)> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.spool)?;
-        let (mut file, mut digest, mut piece) = (tempfile::tempfile_in(&self.spool)?, Context::new(&SHA256), vec![0; 32 << 10]);
+        let mut file = tempfile::tempfile_in(&self.spool)?;
+        let mut digest = Context::new(&SHA256);
+        let mut piece = vec![0; 32 << 10];
         while let count @ 1.. = content.read(&mut piece)? {
             digest.update(&piece[..count]);
             file.write_all(&piece[..count])?;

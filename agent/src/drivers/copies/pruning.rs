@@ -33,8 +33,8 @@ pub(crate) fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let Ok(secret) = secret.as_bytes().try_into().map(RepositorySecret) else { return ExitCode::FAILURE };
-    let (mut files, expired) =
-        (RemoteRepository::new(stream, false), ExpiredSnapshots { up_to: up_to.as_deref(), held: held.as_deref(), kept: &kept });
+    let mut files = RemoteRepository::new(stream, false);
+    let expired = ExpiredSnapshots { up_to: up_to.as_deref(), held: held.as_deref(), kept: &kept };
     let outcome = match disco_copies::prune(&mut files, &secret, expired, |files| files.room().unwrap_or(0)) {
         Ok(_) => CopyOutcome::Ready,
         Err(error @ Error::Damaged { .. }) => CopyOutcome::Damaged { why: with_causes(&error), is_filled: false },

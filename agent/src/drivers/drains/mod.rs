@@ -53,7 +53,9 @@ impl Drains {
             news.push(orders.remove(service));
         }
         for (service, order) in orders {
-            let (drains, name, node) = (self.clone(), service.clone(), node.to_owned());
+            let drains = self.clone();
+            let name = service.clone();
+            let node = node.to_owned();
             match thread::Builder::new().name("drain".into()).stack_size(STACK_BYTES).spawn(move || drains.run(&name, node, order)) {
                 Ok(_) => drop(mail.insert(service, Vec::new())),
                 Err(error) => self.report(&service, vec![DrainProblem::Fails { why: format!("cannot start a thread: {error}") }]),

@@ -37,7 +37,8 @@ impl Queue {
 
     /// Notes the log's length. Returns how many unsent bytes were lost because the whole log was deleted or emptied.
     pub(super) fn look(&mut self) -> io::Result<u64> {
-        let (about, mut lost) = (self.log.metadata()?, 0);
+        let about = self.log.metadata()?;
+        let mut lost = 0;
         if about.len() < self.length {
             lost = self.waiting_bytes();
             self.advance(0);

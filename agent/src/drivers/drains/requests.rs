@@ -20,7 +20,8 @@ impl Requests {
 
     /// The next lines. The `deleted` of each stands for the requests before it that the ingress has forgotten.
     pub(super) fn batch(&self) -> Vec<LogLine> {
-        let (mut lines, mut wanted) = (Vec::new(), self.wanted.clone());
+        let mut lines = Vec::new();
+        let mut wanted = self.wanted.clone();
         loop {
             let mut batch = block_on(self.ingress.requests(wanted.clone()));
             lines.extend(batch.requests.iter().map(|request| self.line(request, std::mem::take(&mut batch.missed) * LINE_BYTES)));
@@ -37,8 +38,11 @@ impl Requests {
 
     fn line(&self, request: &RequestRecord, deleted: u64) -> LogLine {
         let RequestRecord { number, at_ms, asked, status, took_ms, task, address, host, bytes } = request;
-        let (service, (method, path)) = (&self.wanted.service, asked.split_once(' ').unwrap_or_default());
-        let (address, host, bytes) = (address.as_deref().unwrap_or("-"), host.as_deref().unwrap_or("-"), bytes.unwrap_or(0));
+        let service = &self.wanted.service;
+        let (method, path) = asked.split_once(' ').unwrap_or_default();
+        let address = address.as_deref().unwrap_or("-");
+        let host = host.as_deref().unwrap_or("-");
+        let bytes = bytes.unwrap_or(0);
         let text =
             format!("request address={address} host={host} method={method} path={path:?} status={status} bytes={bytes} ms={took_ms}");
         let task = task.map_or_else(|| service.clone(), |task| format!("{service}.{}", task.0));

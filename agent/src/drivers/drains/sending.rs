@@ -56,7 +56,9 @@ pub(super) struct DrainSender {
 
 impl DrainSender {
     pub(super) fn new(logs: Arc<Logs>, requests: Requests, service: String, node: String, order: DrainOrder) -> DrainSender {
-        let (ordered_at, queues, reported) = (Instant::now(), BTreeMap::new(), (Instant::now(), Vec::new()));
+        let ordered_at = Instant::now();
+        let queues = BTreeMap::new();
+        let reported = (Instant::now(), Vec::new());
         DrainSender {
             logs,
             requests,

@@ -83,7 +83,9 @@ impl Syslog {
     }
 
     pub(super) fn send(&mut self, node: &str, tag: &str, task: TaskNumber, lines: &[LogLine]) -> io::Result<()> {
-        let (priority, node, task) = (self.priority, node.replace(|c: char| !c.is_ascii_graphic(), "-"), task.0);
+        let priority = self.priority;
+        let node = node.replace(|c: char| !c.is_ascii_graphic(), "-");
+        let task = task.0;
         let message = |line: &LogLine| {
             let head = format!("<{priority}>1 {} {node} {tag:.TAG_BYTES_MAX$} {task} - - ", rfc3339(line.at_ms));
             [head.as_bytes(), &line.text].concat()

@@ -198,7 +198,8 @@ mod tests {
         let [(own, own_layer), (other, other_layer)] = [ARCH, "riscv64"].map(|arch| {
             let add = |json: serde_json::Value| store.add(json.to_string().as_bytes()).unwrap();
             let named = |blob: Blob| json!({ "digest": blob.digest.to_string(), "size": blob.bytes });
-            let (layer, go) = (add(json!(arch)), Platform::of(arch).to_string().replace("linux/", ""));
+            let layer = add(json!(arch));
+            let go = Platform::of(arch).to_string().replace("linux/", "");
             let config = add(json!({ "os": "linux", "architecture": go, "rootfs": { "diff_ids": [layer.digest.to_string()] } }));
             (add(json!({ "config": named(config), "layers": [named(layer)] })).digest, layer)
         });

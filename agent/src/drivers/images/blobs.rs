@@ -101,7 +101,9 @@ impl BlobStore {
     /// There is not enough room.
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), ImageStoreError> {
         let free = || free_space::size(&self.blobs).map_or(0, |(_, free)| free >> 20);
-        let (mut room, mut most, mut grown_at) = (self.room()?, free(), Instant::now());
+        let mut room = self.room()?;
+        let mut most = free();
+        let mut grown_at = Instant::now();
         while let Some(ask) = self.asks_for_room.as_ref().filter(|_| room < bytes && grown_at.elapsed() < ROOM_GROWS_WITHIN) {
             ask(bytes);
             std::thread::sleep(LOOK_AGAIN);
@@ -153,7 +155,8 @@ impl BlobStore {
     /// # Errors
     /// As open(2) and read(2).
     pub(super) fn begin(&self, blob: Blob) -> io::Result<Option<PartialBlob>> {
-        let (path, end) = (self.path(&blob.digest).with_extension(PART), self.path(&blob.digest));
+        let path = self.path(&blob.digest).with_extension(PART);
+        let end = self.path(&blob.digest);
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
         file.lock()?;
         if self.has(&blob) {
@@ -239,7 +242,8 @@ impl BlobStore {
         // A time far ahead is from a wrong clock.
         let new = new_since..SystemTime::now() + Duration::from_secs(60);
         let is_new = |entry: &DirEntry| entry.metadata().and_then(|about| about.modified()).is_ok_and(|changed| new.contains(&changed));
-        let (mut blobs, mut layers) = (BTreeSet::new(), BTreeSet::new());
+        let mut blobs = BTreeSet::new();
+        let mut layers = BTreeSet::new();
         for entry in fs::read_dir(&self.records)? {
             let entry = entry?;
             let digest = format!("sha256:{}", entry.file_name().to_string_lossy()).parse::<Digest>();

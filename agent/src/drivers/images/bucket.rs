@@ -40,7 +40,8 @@ impl Images {
     /// # Errors
     /// A message for the user. An image that this node lacks does not hold up the others.
     pub(crate) async fn back_up(&self, backup: &PlainBackup, bucket: Arc<BucketFiles>) -> Result<(), String> {
-        let (store, key) = (self.store.clone(), Key::new(backup.images_passphrase.as_bytes(), WORK));
+        let store = self.store.clone();
+        let key = Key::new(backup.images_passphrase.as_bytes(), WORK);
         let mut folder = helpers::unblock(move || Folder::open(bucket, store, key)).await.map_err(|error| error.to_string())?;
         let mut lacking = Ok(());
         for image in &backup.images {
@@ -55,7 +56,8 @@ impl Images {
             folder = stored.map_err(|error| format!("image {}: {error}", image.name))?;
         }
         lacking?;
-        let (now_ms, kept_ms) = (backup.at_ms, backup.kept_ms);
+        let now_ms = backup.at_ms;
+        let kept_ms = backup.kept_ms;
         // A bucket may forbid deletion. The backup is complete nevertheless.
         if let Err(error) = helpers::unblock(move || folder.sweep(now_ms, kept_ms)).await {
             log::warn!("cannot delete old images from the bucket: {error}");
@@ -81,7 +83,8 @@ impl Folder {
 
     fn add_image(&mut self, image: Digest, files: &[Blob]) -> io::Result<()> {
         files.iter().try_for_each(|file| self.add_file(file))?;
-        let (name, list) = (list_name(image), codec::encode(&Vec::from_iter(files.iter().map(|file| (file.digest, file.bytes)))));
+        let name = list_name(image);
+        let list = codec::encode(&Vec::from_iter(files.iter().map(|file| (file.digest, file.bytes))));
         if self.has(&name, list.len() as u64) { Ok(()) } else { self.put(name, &list) }
     }
 

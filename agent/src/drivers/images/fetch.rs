@@ -89,7 +89,8 @@ impl Daemon {
     }
 
     fn report_percent(&self) {
-        let (done, total) = (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed).max(1));
+        let done = self.done.load(Ordering::Relaxed);
+        let total = self.total.load(Ordering::Relaxed).max(1);
         self.report(&FetchReport::Percent((u128::from(done.min(total)) * 100 / u128::from(total)) as u8));
     }
 
@@ -113,7 +114,8 @@ struct Job {
 
 impl Job {
     fn new(order: &FetchOrder, daemon: Arc<Daemon>) -> Result<Job, ImageStoreError> {
-        let (store, asked) = (BlobStore::open(Path::new(&order.folder)).map_err(ImageStoreError::Disk)?, daemon.clone());
+        let store = BlobStore::open(Path::new(&order.folder)).map_err(ImageStoreError::Disk)?;
+        let asked = daemon.clone();
         let store = store.asking_for_room(move |bytes| asked.report(&FetchReport::LacksRoom(bytes)));
         Ok(Job {
             store,
@@ -215,9 +217,13 @@ impl Job {
         self.daemon.total.store(total, Ordering::Relaxed);
         self.daemon.done.store(0, Ordering::Relaxed);
         let (report, reports) = mpsc::channel();
-        let (count, queue) = (missing.len(), Arc::new(Mutex::new(missing.into_iter())));
+        let count = missing.len();
+        let queue = Arc::new(Mutex::new(missing.into_iter()));
         for _ in 0..count.min(LAYERS_FETCHED_MAX) {
-            let (job, registry, queue, report) = (self.clone(), registry.clone(), queue.clone(), report.clone());
+            let job = self.clone();
+            let registry = registry.clone();
+            let queue = queue.clone();
+            let report = report.clone();
             let work = move || {
                 let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
                 while let Some(blob) = next() {

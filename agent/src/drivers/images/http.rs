@@ -187,7 +187,8 @@ fn redirect(response: &Response<Body>, from: &Uri) -> Option<Uri> {
     }
     let to = text(response.headers(), header::LOCATION)?;
     // RFC 3986, section 4.2: the target may omit the scheme, or the scheme and the host.
-    let (scheme, host) = (from.scheme_str()?, from.authority()?);
+    let scheme = from.scheme_str()?;
+    let host = from.authority()?;
     match () {
         () if to.starts_with("//") => format!("{scheme}:{to}").parse().ok(),
         () if to.starts_with('/') => format!("{scheme}://{host}{to}").parse().ok(),

@@ -275,7 +275,9 @@ mod tests {
 
     #[test]
     fn the_image_for_this_platform_is_chosen_and_others_are_named() {
-        let ((first, one), (second, two), (third, three)) = (blob(1, 10), blob(2, 20), blob(3, 30));
+        let (first, one) = blob(1, 10);
+        let (second, two) = blob(2, 20);
+        let (third, three) = blob(3, 30);
         let index = format!(
             r#"{{"schemaVersion":2,"manifests":[
                 {{{one},"platform":{{"os":"linux","architecture":"amd64","variant":"v3"}}}},

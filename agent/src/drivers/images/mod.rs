@@ -160,7 +160,8 @@ impl Images {
     /// # Errors
     /// The folder cannot be made.
     pub(crate) fn among(setting: ImageSettings, neighbours: Option<Neighbours>) -> io::Result<Arc<Images>> {
-        let (room, places) = (Arc::<SpaceRequests>::default(), Semaphore::new(IMAGES_FETCHED_MAX));
+        let room = Arc::<SpaceRequests>::default();
+        let places = Semaphore::new(IMAGES_FETCHED_MAX);
         let asked = room.clone();
         let store = BlobStore::open(&setting.folder)?.asking_for_room(move |bytes| asked.want(bytes));
         Ok(Arc::new(Images {
@@ -212,7 +213,8 @@ impl Images {
         is_pushed: bool,
         is_enough: fn(&ImageConfig) -> bool,
     ) -> Result<ImageConfig, ImageStoreError> {
-        let (store, digest) = (self.store.clone(), image.digest.ok_or("the digest of the image is unknown")?);
+        let store = self.store.clone();
+        let digest = image.digest.ok_or("the digest of the image is unknown")?;
         if let Some(record) = helpers::unblock(move || store.record(&digest)).await.filter(|record| is_enough(&record.config)) {
             return Ok(record.config);
         }
@@ -269,7 +271,8 @@ impl Images {
         let unpack = async |_: &Transfer| match missing().await? {
             missing if missing.is_empty() => Ok(()),
             missing => {
-                let (layers, blobs) = (record.config.layers.clone(), record.layers.clone());
+                let layers = record.config.layers.clone();
+                let blobs = record.layers.clone();
                 let work = FetchWork::Unpack { runner: runner.to_string_lossy().into_owned(), layers, blobs, missing };
                 self.child(FETCH_PATIENCE, work, &progress).await.map(drop)
             }
@@ -297,7 +300,8 @@ impl Images {
         let arriving_since = self.arriving_since.lock().unwrap_or_else(PoisonError::into_inner).upgrade().map_or(now, |since| *since);
         let new_since = if kind == CleanUp::Routine { now - NEW_FOR } else { arriving_since - FILE_TIMES_LAG };
         used.extend(self.in_transfer());
-        let (store, kept) = (self.store.clone(), [used.clone(), earlier, self.pushed.digests()].concat());
+        let store = self.store.clone();
+        let kept = [used.clone(), earlier, self.pushed.digests()].concat();
         let is_unpacked = move |digest: &Digest| kind == CleanUp::Routine || used.contains(digest);
         let layers = helpers::unblock(move || store.keep_only(&kept, new_since, is_unpacked)).await?;
         match runner {

@@ -56,7 +56,8 @@ impl Neighbours {
     pub(crate) async fn ask(&self, image: Digest, nodes: &[(NodeId, String)], only_here: bool) -> (Option<ImageSource>, ImageDocuments) {
         let (sender, answers) = async_channel::bounded(nodes.len().max(1));
         let ask = |(node, address): &(NodeId, String)| {
-            let (source, sender) = (self.peers.image_source(*node, address, image, only_here), sender.clone());
+            let source = self.peers.image_source(*node, address, image, only_here);
+            let sender = sender.clone();
             self.peers.spawner().0.spawn(async move {
                 if let Ok(documents) = source.documents().await {
                     let _ = sender.send((source, documents)).await;
@@ -90,7 +91,9 @@ impl Images {
     /// No node can provide the image now, and no registry has it because it was pushed by a user.
     pub(super) async fn copy_from_any(&self, image: &Image, digest: Digest, progress: &impl Fn(u8)) -> Result<bool, ImageStoreError> {
         let Some(neighbours) = &self.neighbours else { return Ok(false) };
-        let (since, mut failed, mut last) = (Instant::now(), BTreeSet::new(), None);
+        let since = Instant::now();
+        let mut failed = BTreeSet::new();
+        let mut last = None;
         loop {
             let mut sources = neighbours.sources(digest).await;
             sources.nodes.retain(|(node, _)| !failed.contains(node));

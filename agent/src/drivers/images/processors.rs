@@ -43,7 +43,8 @@ impl Images {
         }
         needed.sort_unstable();
         needed.dedup();
-        let (needed, offered) = (needed.join(" or "), offered.join(", "));
+        let needed = needed.join(" or ");
+        let offered = offered.join(", ");
         Err(format!("{name} has no image for {needed}, which the nodes need; there are {offered}. Use another tag, or `build`"))
     }
 }
@@ -55,7 +56,9 @@ impl Neighbours {
         let Answer::Read { view: QueryResult::Status(status), .. } = self.replica.ask(Principal::Admin, read).await else { return None };
         let mut asked = Vec::new();
         for node in status.nodes.iter().filter(|node| node.id != status.answered_by && node.state != NodeState::Lost) {
-            let (peers, id, address) = (self.peers.clone(), node.id, node.address.clone());
+            let peers = self.peers.clone();
+            let id = node.id;
+            let address = node.address.clone();
             asked.push(self.peers.spawner().0.spawn(async move { with_timeout(ASKED_WITHIN, peers.architecture(id, &address)).await? }));
         }
         let mut platforms = Vec::new();

@@ -63,7 +63,8 @@ fn signed(mut archive: Vec<u8>) -> Vec<u8> {
 type Archived = (Vec<u8>, u64, Vec<u8>);
 
 fn files(archive: impl Read) -> io::Result<Vec<Archived>> {
-    let (mut tar, mut files) = (Tar::new(archive), Vec::new());
+    let mut tar = Tar::new(archive);
+    let mut files = Vec::new();
     while let Some(entry) = tar.next_entry()? {
         let mut content = Vec::new();
         tar.read_to_end(&mut content)?;
@@ -123,7 +124,8 @@ fn a_damaged_tar_gives_no_more_than_it_has() {
 
 #[test]
 fn a_damaged_archive_gives_a_complete_image_or_none() {
-    let (layer, config) = (b"layer".as_slice(), config(b"layer"));
+    let layer = b"layer".as_slice();
+    let config = config(b"layer");
     let blob = |bytes: &[u8]| json!({ "digest": digest_of(bytes).to_string(), "size": bytes.len() });
     let manifest = json!({ "config": blob(&config), "layers": [blob(layer)] }).to_string();
     let index = json!({ "manifests": [blob(manifest.as_bytes())] }).to_string();

@@ -93,7 +93,8 @@ impl Images {
         let mut left: Vec<Digest> = self.pushed.lock().0.iter().copied().collect();
         let Some(neighbours) = self.neighbours.as_ref().filter(|_| !left.is_empty()) else { return };
         neighbours.replica.report(Input::ImagesAwaited(true));
-        let (images, replica) = (self.clone(), neighbours.replica.clone());
+        let images = self.clone();
+        let replica = neighbours.replica.clone();
         let watching = async move {
             // If no manager ever answers, all are stopping, and nobody would fetch the images.
             let mut are_awaited = false;

@@ -78,7 +78,8 @@ impl ImageRecord {
         takes_any: bool,
         read: &mut dyn FnMut(Document) -> Result<Vec<u8>, ImageStoreError>,
     ) -> Result<ImageRecord, ImageStoreError> {
-        let (platform, mut documents) = (Platform::here(), Vec::new());
+        let platform = Platform::here();
+        let mut documents = Vec::new();
         for _ in 0..MANIFESTS_MAX {
             let json = read(Document::Manifest(digest))?;
             let manifest = Blob { digest, bytes: json.len() as u64 };

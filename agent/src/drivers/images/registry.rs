@@ -71,7 +71,8 @@ impl Registry {
     /// A mirror of the image's registry. `url` has passed `name::mirror`. It never gets the registry's login.
     pub(super) fn mirror(url: &str, name: &ImageName, authorities: Option<&Path>) -> Registry {
         let host = url.split('/').nth(2).unwrap_or_default();
-        let (http, base) = (Http::new(host, authorities), format!("{url}/v2/{}", name.repository));
+        let http = Http::new(host, authorities);
+        let base = format!("{url}/v2/{}", name.repository);
         Registry {
             http,
             name: ImageName { registry: host.to_owned(), ..name.clone() },
@@ -207,7 +208,8 @@ impl Registry {
     }
 
     fn refusal(&self, status: u16, path: &str, response: &mut Response<Body>) -> HttpError {
-        let (name, registry) = (&self.name, &self.name.registry);
+        let name = &self.name;
+        let registry = &self.name.registry;
         let wait = text(response.headers(), header::RETRY_AFTER).and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
         match status {
             401 | 403 => self.needs_login(),
@@ -242,7 +244,8 @@ fn reason(response: &mut Response<Body>) -> String {
 
 /// Reads a small answer, at most `most` bytes of it.
 fn read(response: &mut Response<Body>, most: u64) -> io::Result<Vec<u8>> {
-    let (begun, mut bytes) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut bytes = Vec::new();
     let mut body = response.body_mut().as_reader().take(most);
     let mut buffer = [0; 8192];
     loop {

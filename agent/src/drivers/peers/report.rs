@@ -136,7 +136,8 @@ pub(super) async fn send(peers: &Peers, report: &NodeReport, try_in_order: Vec<M
 
 /// The result if no manager has answered the report itself. `leader` is the leader that another node has named, if any.
 fn none_of(leader: Option<(NodeId, String)>) -> Input {
-    let (managers, removed) = (Vec::new(), Vec::new());
+    let managers = Vec::new();
+    let removed = Vec::new();
     Input::ReportAnswered { leader, managers, removed, orders: NodeOrders::default(), authorities: TrustedCas::default(), leave_seat: None }
 }
 

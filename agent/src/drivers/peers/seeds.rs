@@ -25,7 +25,8 @@ impl Peers {
         if way.node.is_some() || way.address.parse::<SocketAddr>().is_ok() {
             return None;
         }
-        let (seed, now) = (way.address.clone(), Instant::now());
+        let seed = way.address.clone();
+        let now = Instant::now();
         let is_due = self.found().entry(seed.clone()).or_insert((Vec::new(), Some(now))).1.take_if(|due| *due <= now).is_some();
         if is_due {
             let peers = self.clone();

@@ -83,7 +83,8 @@ impl Client {
         // Begin at a random id, not at 0. The runner remembers the call ids of earlier daemons, and would mistake a new call with the same
         // id for a repeated call.
         let last_id = u64::from_be_bytes(disco_pki::random_bytes());
-        let (known, open) = (BTreeMap::new(), BTreeMap::new());
+        let known = BTreeMap::new();
+        let open = BTreeMap::new();
         let client = Client {
             place,
             node,
@@ -232,7 +233,8 @@ impl Client {
 
     /// Receives the state of all tasks. `false`: the connection ended before all tasks were reported.
     async fn learn(&mut self, replies: &Receiver<Reply>) -> bool {
-        let (mut orders, mut states) = (Vec::new(), BTreeMap::new());
+        let mut orders = Vec::new();
+        let mut states = BTreeMap::new();
         loop {
             match replies.recv().await {
                 Err(_) => return false,
@@ -300,7 +302,8 @@ impl Client {
     }
 
     fn prune_logs(&self) {
-        let (logs, known) = (self.logs.clone(), self.known.keys().copied().collect());
+        let logs = self.logs.clone();
+        let known = self.known.keys().copied().collect();
         let prune = async move {
             let all = logs.clone();
             if let Err(error) = logs.on_disk(move || all.prune(&known)).await {

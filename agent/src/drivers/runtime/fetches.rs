@@ -192,7 +192,8 @@ impl Fetches {
         // The runner deletes the unpacked layers. But if the daemon started the runner, the runner exits when no task is running, and its
         // layers stay on the disk. So start the runner again if necessary.
         let runner = if self.may_have_layers() { connect(&self.place, self.node.node).await.ok() } else { None };
-        let (socket, earlier) = (self.place.socket(), self.used().earlier.values().copied().collect());
+        let socket = self.place.socket();
+        let earlier = self.used().earlier.values().copied().collect();
         if let Err(error) = self.images.keep(used, earlier, kind, runner.is_some().then_some(socket.as_path())).await {
             log::warn!("cannot delete images that no task uses: {error}");
         }

@@ -106,7 +106,8 @@ impl Renewals {
         }
         let store = programs.clone();
         let digest = helpers::unblock(move || store.own()).await?;
-        let (own, may_renew) = (digest.as_str(), programs.record().trial.is_none());
+        let own = digest.as_str();
+        let may_renew = programs.record().trial.is_none();
         let available = if runner.is_service() { of_runner.as_deref() } else { Some(own) };
         let mut old = residents.tend(own, available.filter(|_| may_renew)).await;
         if of_runner.is_none_or(|program| program == own) {

@@ -28,7 +28,8 @@ pub(super) struct ReservingFile {
 impl ReservingFile {
     pub(super) fn open(path: &Path) -> Result<ReservingFile, DatabaseError> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        let (length, reserve) = (file.metadata()?.len().into(), DiskReserve::of(path.parent().unwrap_or(path)));
+        let length = file.metadata()?.len().into();
+        let reserve = DiskReserve::of(path.parent().unwrap_or(path));
         let reserved = ReservingFile { inner: FileBackend::new(file.try_clone()?)?, file, length, reserve };
         reserved.allocate();
         Ok(reserved)
@@ -65,7 +66,8 @@ impl StorageBackend for ReservingFile {
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        let (before, on_disk) = (self.length.load(Relaxed), self.inner.len()?);
+        let before = self.length.load(Relaxed);
+        let on_disk = self.inner.len()?;
         // redb expects zeros in what it adds.
         for offset in (before..length.min(on_disk)).step_by(4096) {
             self.write(offset, &[0; 4096][..4096.min(length.min(on_disk) - offset) as usize])?;

@@ -31,7 +31,8 @@ fn until_started_with(node: &Daemon, value: &str) {
 fn leaks(folder: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).expect("the folder exists").flatten() {
-        let (path, kind) = (entry.path(), entry.file_type().expect("the disk works"));
+        let path = entry.path();
+        let kind = entry.file_type().expect("the disk works");
         if kind.is_dir() {
             found.extend(leaks(&path));
         } else if kind.is_file() && fs::read(&path).is_ok_and(|bytes| bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes())) {
@@ -54,7 +55,8 @@ fn a_task_has_its_secret_also_when_its_node_starts_alone() {
     load(&manager, &script(&format!("export function configure(cluster) {{ {declares} }}")));
     manager.until("the service waits", |status| status.problems.iter().any(|problem| problem.contains("`disco secret set db`")));
 
-    let (first, second) = (format!("{PLAIN}-1"), format!("{PLAIN}-2"));
+    let first = format!("{PLAIN}-1");
+    let second = format!("{PLAIN}-2");
     set(&manager, &first);
     until_started_with(&worker, &first);
     set(&manager, &second);

@@ -22,7 +22,8 @@ const LONG: Duration = Duration::from_secs(60);
 
 #[test]
 fn forged_headers_with_a_visitors_address_are_removed() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     let lies = "X-Forwarded-For: 6.6.6.6\r\nX_Forwarded_For: 6.6.6.6\r\nX-Real-IP: 6.6.6.6\r\nConnection: host, x-own\r\nX-Own: 1\r\n";
     let answer = ask(&mut rig.tls(), &get("/", "example.org", lies));
@@ -32,7 +33,8 @@ fn forged_headers_with_a_visitors_address_are_removed() {
 
 #[test]
 fn a_tls_connection_for_one_name_gets_no_answers_for_another() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     has(&ask(&mut rig.tls(), &get("/", "closed.example.org", "")), &["HTTP/1.1 421"]);
     for name in ["plain.example.org", "other.example"] {
@@ -42,7 +44,8 @@ fn a_tls_connection_for_one_name_gets_no_answers_for_another() {
 
 #[test]
 fn malformed_requests_are_refused() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     let many: String = (0..HEAD_LINES_MAX).map(|n| format!("A{n}: 1\r\n")).collect();
     for (request, expected) in [
@@ -60,7 +63,8 @@ fn malformed_requests_are_refused() {
 /// proxy has not checked.
 #[test]
 fn no_request_can_be_smuggled_to_a_task() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     let body = format!("0\r\n\r\n{}", get("/inner", "example.org", ""));
     let length = body.len();
@@ -99,7 +103,8 @@ fn no_request_can_be_smuggled_to_a_task() {
 
 #[test]
 fn slow_requests_do_not_block_other_visitors() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     let mut slow: Vec<TcpStream> = Vec::new();
     raise_files_max().expect("the soft limit can be raised");
@@ -117,7 +122,8 @@ fn slow_requests_do_not_block_other_visitors() {
 #[test]
 fn answers_that_no_visitor_reads_need_little_memory() {
     const VISITORS: usize = 60;
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     let most = (i32::MAX as u32).to_be_bytes();
     // The setting with id 4 is SETTINGS_INITIAL_WINDOW_SIZE.
@@ -161,7 +167,8 @@ fn an_idle_visitor_takes_no_more_than_its_price() {
         let _first = answered(0);
         let before = rig.memory_bytes();
         let _visitors: Vec<_> = (0..SAMPLE).map(answered).collect();
-        let (each, price) = (rig.memory_bytes().saturating_sub(before) / SAMPLE, rig.load().bytes as usize / (SAMPLE + 1));
+        let each = rig.memory_bytes().saturating_sub(before) / SAMPLE;
+        let price = rig.load().bytes as usize / (SAMPLE + 1);
         println!("{protocol}: {each} bytes for each visitor");
         assert!(each <= price, "{protocol}: {each} bytes for each visitor, at a price of {price}");
     }
@@ -169,7 +176,8 @@ fn an_idle_visitor_takes_no_more_than_its_price() {
 
 #[test]
 fn wrong_passwords_are_limited() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     let mut visitor = rig.try_tls("closed.example.org", "http/1.1").expect("the certificate has this name");
     let mut try_login = |login: &str| {
@@ -185,7 +193,8 @@ fn wrong_passwords_are_limited() {
 
 #[test]
 fn no_other_spelling_of_a_path_passes_by_its_protection() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve_with(&[task.address], |routes| {
         [routes[2].name, routes[3].name] = ["example.org/admin", "example.org/api"].map(|name| PublicName::parse(name).expect("a name"));
         routes[3].options.get_or_insert_default().strip = true;

@@ -44,7 +44,8 @@ fn each_visitor_can_tell_whether_an_answer_is_whole() {
     ] {
         let sent = answered.clone();
         serve(&rig, move |mut task| drop(task.get_mut().write_all(sent.as_bytes())));
-        let (mut visitor, mut got) = (rig.plain(), String::new());
+        let mut visitor = rig.plain();
+        let mut got = String::new();
         write!(visitor, "{asked}\r\nHost: {HOST}\r\nConnection: close\r\n\r\n").expect("the process reads");
         let is_clean = visitor.read_to_string(&mut got).is_ok();
         assert!(end.map_or(!is_clean, |end| is_clean && got.ends_with(end)), "{asked}, {answered:?}: {got:?}");
@@ -53,7 +54,8 @@ fn each_visitor_can_tell_whether_an_answer_is_whole() {
 
 #[test]
 fn an_upload_arrives_whole_after_an_early_answer_and_a_broken_one_has_no_end() {
-    let (rig, (tell, bodies)) = (Rig::new(), mpsc::channel());
+    let rig = Rig::new();
+    let (tell, bodies) = mpsc::channel();
     serve(&rig, move |mut task| {
         let mut body = String::new();
         let _ = task.get_mut().write_all(b"HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
@@ -71,10 +73,12 @@ fn an_upload_arrives_whole_after_an_early_answer_and_a_broken_one_has_no_end() {
 
 #[test]
 fn requests_that_are_sent_at_once_are_answered_in_order() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     let post = |host: &str, n| format!("POST /{n} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 3\r\n\r\nabc");
-    let (all, mut visitor): (String, _) = ((0..20).map(|n| post("other.example", n) + &post(HOST, n)).collect(), rig.plain());
+    let all: String = (0..20).map(|n| post("other.example", n) + &post(HOST, n)).collect();
+    let mut visitor = rig.plain();
     visitor.write_all(all.as_bytes()).expect("the process reads");
     let answers = read(&mut visitor, Some("POST /19 "));
     let order: Vec<u32> = answers.split("bytes 3\nPOST /").filter_map(|rest| rest.split(' ').next()?.parse().ok()).collect();
@@ -83,7 +87,8 @@ fn requests_that_are_sent_at_once_are_answered_in_order() {
 
 #[test]
 fn a_task_that_is_silent_gets_its_time_and_one_request() {
-    let (rig, silent) = (Rig::new(), TcpListener::bind("127.0.0.1:0").expect("loopback has free ports"));
+    let rig = Rig::new();
+    let silent = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
     rig.serve_with(&[silent.local_addr().expect("the socket is bound")], |routes| routes[3].timeout_ms = 200);
     has(&ask(&mut rig.plain(), &get("/", HOST, "")), &["HTTP/1.1 504"]);
     silent.set_nonblocking(true).expect("it is a socket");

@@ -26,7 +26,8 @@ fn has(answer: &str, parts: &[&str]) {
 
 #[test]
 fn names_lead_to_https_and_to_the_first_name_once_there_is_a_certificate() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     let secure = format!("location: https://example.org:{}/x?y=1\r\n", rig.https.port());
     has(&ask(&mut rig.plain(), &get("/x?y=1", "example.org", "")), &["HTTP/1.1 308", &secure]);
@@ -59,7 +60,8 @@ fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
 
 #[test]
 fn http2_and_http1_look_the_same_to_a_task() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     // HPACK-encoded headers: GET, https and `/` from the static table, then headers with literal values (RFC 7541, 6.2). Their names also
     // come from the static table: `:authority` has index 1, and `cookie` has index 32.
@@ -74,7 +76,9 @@ fn http2_and_http1_look_the_same_to_a_task() {
 
 #[test]
 fn a_websocket_stays_open_when_the_service_gets_other_tasks() {
-    let (rig, one, two) = (Rig::new(), Task::start(LONG), Task::start(LONG));
+    let rig = Rig::new();
+    let one = Task::start(LONG);
+    let two = Task::start(LONG);
     rig.serve(&[&one]);
     let mut stream = rig.tls();
     stream.write_all(get("/", "example.org", "Connection: Upgrade\r\nUpgrade: websocket\r\n").as_bytes()).expect("the process reads");
@@ -88,7 +92,9 @@ fn a_websocket_stays_open_when_the_service_gets_other_tasks() {
 
 #[test]
 fn a_task_that_leaves_gets_no_further_request_even_on_an_open_connection() {
-    let (rig, one, two) = (Rig::new(), Task::start(LONG), Task::start(LONG));
+    let rig = Rig::new();
+    let one = Task::start(LONG);
+    let two = Task::start(LONG);
     rig.serve(&[&one]);
     let mut visitor = rig.tls();
     has(&ask(&mut visitor, &get("/", "example.org", "")), &[&format!("port {}\n", one.address.port())]);
@@ -105,7 +111,9 @@ fn nobody() -> std::net::SocketAddr {
 
 #[test]
 fn requests_avoid_dead_tasks_and_wait_for_the_next_one() {
-    let (rig, one, two) = (Rig::new(), Task::start(LONG), Task::start(LONG));
+    let rig = Rig::new();
+    let one = Task::start(LONG);
+    let two = Task::start(LONG);
     rig.serve_at(&[one.address, nobody(), two.address]);
     let mut visitor = rig.tls();
     let answers: Vec<String> = (0..60).map(|_| ask(&mut visitor, &get("/", "example.org", ""))).collect();
@@ -127,7 +135,8 @@ fn requests_avoid_dead_tasks_and_wait_for_the_next_one() {
 
 #[test]
 fn a_task_that_closes_unused_connections_loses_no_request() {
-    let (rig, task) = (Rig::new(), Task::start(Duration::from_millis(200)));
+    let rig = Rig::new();
+    let task = Task::start(Duration::from_millis(200));
     rig.serve(&[&task]);
     let mut visitor = rig.tls();
     for round in 0..40 {
@@ -140,7 +149,8 @@ fn a_task_that_closes_unused_connections_loses_no_request() {
 
 #[test]
 fn requests_are_remembered_without_their_secrets() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     has(&ask(&mut rig.tls(), &get("/page?token=secret", "example.org", "")), &["HTTP/1.1 200"]);
     has(
@@ -151,7 +161,8 @@ fn requests_are_remembered_without_their_secrets() {
     // This visitor disconnects while its request waits for a task. If it disconnects before the ingress process has read the request,
     // nothing is recorded. So retry with a longer wait until the request is recorded.
     rig.serve(&[]);
-    let (mut stay, is_over) = (Duration::from_millis(50), || rig.requests().0.requests.len() == 3);
+    let mut stay = Duration::from_millis(50);
+    let is_over = || rig.requests().0.requests.len() == 3;
     while !is_over() {
         assert!(stay < Duration::from_secs(5), "visitors disconnected, but none of their requests was recorded");
         let mut stream = rig.plain();
@@ -178,9 +189,11 @@ fn requests_are_remembered_without_their_secrets() {
 
 #[test]
 fn events_arrive_one_by_one() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
-    let (mut visitor, seen) = (rig.tls(), rig.folder.path().join("seen"));
+    let mut visitor = rig.tls();
+    let seen = rig.folder.path().join("seen");
     visitor.write_all(get("/events", "example.org", &format!("X-Seen: {}\r\n", seen.display())).as_bytes()).expect("the process reads");
     // The task sends the second event only after the file `seen` exists. So the first event arrives only if the proxy does not buffer it.
     has(&read(&mut visitor, Some("data: 0")), &["data: 0"]);
@@ -191,9 +204,12 @@ fn events_arrive_one_by_one() {
 #[test]
 fn an_upload_is_neither_limited_nor_buffered() {
     const MIB: usize = 1 << 20;
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
-    let (mut visitor, piece, mut most) = (rig.tls(), vec![b'u'; MIB], 0);
+    let mut visitor = rig.tls();
+    let piece = vec![b'u'; MIB];
+    let mut most = 0;
     let head = format!("POST / HTTP/1.1\r\nHost: example.org\r\nContent-Length: {}\r\n\r\n", 64 * MIB);
     visitor.write_all(head.as_bytes()).expect("the process reads");
     for round in 0..64 {
@@ -210,7 +226,8 @@ fn an_upload_is_neither_limited_nor_buffered() {
 fn the_process_ends_when_its_node_is_gone() {
     let rig = Rig::new();
     rig.serve(&[]);
-    let (pid, begun) = (rig.pid(), Instant::now());
+    let pid = rig.pid();
+    let begun = Instant::now();
     drop(rig);
     while fs::exists(format!("/proc/{pid}")).expect("Linux has it") {
         assert!(begun.elapsed() < BOUND, "process {pid} did not exit");
@@ -220,7 +237,8 @@ fn the_process_ends_when_its_node_is_gone() {
 
 #[test]
 fn new_visitors_do_not_close_each_other_beside_many_websockets() {
-    let (rig, task) = (Rig::new(), Task::start(LONG));
+    let rig = Rig::new();
+    let task = Task::start(LONG);
     rig.serve(&[&task]);
     let websocket = |_| {
         let mut visitor = rig.plain();

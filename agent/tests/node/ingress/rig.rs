@@ -249,7 +249,9 @@ pub fn number(task: &SocketAddr) -> TaskNumber {
 /// Reads one complete HTTP response. If `until` is set, instead reads until that text has arrived. If the connection ends earlier,
 /// returns what was read.
 pub fn read(stream: &mut dyn Stream, until: Option<&str>) -> String {
-    let (mut got, mut piece, begun) = (Vec::new(), [0; 16 * 1024], Instant::now());
+    let mut got = Vec::new();
+    let mut piece = [0; 16 * 1024];
+    let begun = Instant::now();
     while begun.elapsed() < BOUND {
         let text = String::from_utf8_lossy(&got).into_owned();
         let is_complete = text.split_once("\r\n\r\n").is_some_and(|(head, body)| {

@@ -105,8 +105,11 @@ impl End {
         };
         let links = Links::new(place, spawner);
         let ingress = Ingress::new(links.clone(), spawner);
-        let (logs, runner, images, links, ingress) =
-            (self.runtime.logs.clone(), self.runtime.runner.clone(), self.runtime.images.clone(), links, ingress);
+        let logs = self.runtime.logs.clone();
+        let runner = self.runtime.runner.clone();
+        let images = self.runtime.images.clone();
+        let links = links;
+        let ingress = ingress;
         let api = Api::new(
             self.node,
             self.replica.clone(),
@@ -139,7 +142,8 @@ impl End {
     /// Runs a task of the service `web` to its end.
     async fn run(&self, number: u64, script: &str) {
         let spec = ServiceSpec { command: ["/bin/sh", "-c", script].map(str::to_owned).into(), ..ServiceSpec::default() };
-        let (number, service) = (TaskNumber(number), "web".into());
+        let number = TaskNumber(number);
+        let service = "web".into();
         let order = TaskOrder { number, service, version: 1, wanted: true, spec, ..TaskOrder::default() };
         self.runtime.carry_out(TaskCall::Start { order: Box::new(order), restarts: 0, secrets: Default::default() });
         loop {
@@ -179,7 +183,8 @@ fn play(play: impl AsyncFnOnce(Spawner, End, End)) {
     let authority = Authority::create(ClusterId(1), 1_700_000_000_000);
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
-    let (here, there) = (End::new(&authority, &spawner), End::new(&authority, &spawner));
+    let here = End::new(&authority, &spawner);
+    let there = End::new(&authority, &spawner);
     smol::block_on(executor.run(play(spawner, here, there)));
 }
 
@@ -418,12 +423,14 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
             let refused = ask("db", false).await.expect_err("the service does not exist");
             assert!(refused.message().contains("`db`"), "{refused:?}");
             let mut lines = ask("web", false).await.expect("the node answers");
-            let (mut texts, mut times) = (Vec::new(), Vec::new());
+            let mut texts = Vec::new();
+            let mut times = Vec::new();
             while let Some(line) = lines.message().await.expect("the stream continues to its end") {
                 times.push(line.at_ms);
                 texts.push((line.task, line.node, String::from_utf8_lossy(&line.text).into_owned()));
             }
-            let (ours, theirs) = (here.node.to_string(), there.node.to_string());
+            let ours = here.node.to_string();
+            let theirs = there.node.to_string();
             let line = |task: &str, node: &str, text: &str| (task.to_owned(), node.to_owned(), text.to_owned());
             let expected =
                 [line("web.1", &ours, "one"), line("web.2", &theirs, "two"), line("web.4", &ours, "three"), line("web.4", &ours, "four")];

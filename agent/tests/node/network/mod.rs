@@ -39,7 +39,8 @@ enum Message {
 }
 
 fn play<const N: usize>(play: impl AsyncFnOnce(&Spawner, [Node; N]) -> io::Result<()>) {
-    let (authority, spawner) = (Authority::create(ClusterId(1), 1_700_000_000_000), Spawner(Arc::new(smol::Executor::new())));
+    let authority = Authority::create(ClusterId(1), 1_700_000_000_000);
+    let spawner = Spawner(Arc::new(smol::Executor::new()));
     let nodes = std::array::from_fn(|_| Node::new(&authority, &spawner).expect("loopback has free ports"));
     let late = async {
         Timer::after(BOUND).await;
@@ -78,7 +79,8 @@ fn table(nodes: &[Node], here: usize, change: impl FnOnce(&mut NetworkTable)) ->
 }
 
 fn packet(from: usize, to: usize, port: u16, length: u16) -> Vec<u8> {
-    let (from, to) = (seat(from).0.to_be_bytes(), seat(to).0.to_be_bytes());
+    let from = seat(from).0.to_be_bytes();
+    let to = seat(to).0.to_be_bytes();
     let head = [&[0; 10][..], &[0x45, 0], &length.to_be_bytes(), &[0, 0, 0, 0, 64, 6, 0, 0], &from, &to, &port.to_be_bytes()].concat();
     head.into_iter().chain((22..length).map(|at| (at % 251) as u8)).collect()
 }
@@ -112,7 +114,8 @@ fn packets_and_names_go_on_without_daemons_and_runners() {
         let link =
             |network: &mut NetworkTable| network.members.values_mut().for_each(|one| one.links = [("db".into(), "s1".into())].into());
         nodes[0].links.set(table(&nodes, 0, link));
-        let (asker, mut answer) = (Async::<UdpSocket>::bind((seat(0).ip(), 0))?, [0; 36]);
+        let asker = Async::<UdpSocket>::bind((seat(0).ip(), 0))?;
+        let mut answer = [0; 36];
         while !answer.ends_with(&(seat(1).0 - 1).to_be_bytes()) {
             asker.send_to(b"id\x01\0\0\x01\0\0\0\0\0\0\x02db\0\0\x01\0\x01", nodes[0].runner.names.local_addr()?).await?;
             asker.recv(&mut answer).await?;
@@ -126,7 +129,9 @@ fn packets_and_names_go_on_without_daemons_and_runners() {
 #[test]
 fn packets_reach_nodes_that_accept_no_connections() {
     play(async |_, mut nodes: [Node; 3]| {
-        let (node, address, hidden) = (nodes[0].id, nodes[0].at.to_string(), vec![nodes[1].id, nodes[2].id]);
+        let node = nodes[0].id;
+        let address = nodes[0].at.to_string();
+        let hidden = vec![nodes[1].id, nodes[2].id];
         nodes[0].links.set(LinkTable { connects: hidden.clone(), ..table(&nodes, 0, |_| {}) });
         for at in [1, 2] {
             nodes[at].accepting = None;
@@ -176,7 +181,9 @@ fn a_large_pool_leaves_the_sites_up() {
     play(async |_, nodes: [Node; 2]| {
         syscall::raise_files_max()?;
         let listen = || Async::<TcpListener>::bind(([127, 0, 0, 1], 0));
-        let (node, server, relay) = (&nodes[0], listen()?, listen()?);
+        let node = &nodes[0];
+        let server = listen()?;
+        let relay = listen()?;
         let target = LinkDestination {
             external: Some(server.get_ref().local_addr()?.to_string()),
             public_ports: vec![80],
@@ -202,8 +209,8 @@ fn a_large_pool_leaves_the_sites_up() {
         for (target, expected) in
             [("site", UpstreamReply::Direct { task: None }), ("new", UpstreamReply::Refused("no task is healthy yet".into()))]
         {
-            let ((mut ours, theirs), visit) =
-                (Async::<UnixStream>::pair()?, UpstreamRequest { target: target.into(), port: 80, wanted: None });
+            let (mut ours, theirs) = Async::<UnixStream>::pair()?;
+            let visit = UpstreamRequest { target: target.into(), port: 80, wanted: None };
             descriptor::send_with(&node.tell(&Message::Visits).await?, theirs, &frame::framed(&visit)?).await?;
             assert_eq!(frame::receive(&mut ours).await?, Some(expected));
         }
@@ -226,7 +233,9 @@ fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task
             let port = server.get_ref().local_addr()?.port();
             let _serving = spawner.0.spawn(async move { while server.accept().await.is_ok() {} });
             let endpoint = |at: usize| {
-                let (task, node, address) = (TaskNumber(at as u64), nodes[at].id, nodes[at].at.to_string());
+                let task = TaskNumber(at as u64);
+                let node = nodes[at].id;
+                let address = nodes[at].at.to_string();
                 TaskEndpoint { task, node, address, ports: [(80, port)].into(), own_network: false, routed: None }
             };
             let target = |first| LinkDestination {
@@ -235,20 +244,21 @@ fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task
                 ..LinkDestination::default()
             };
             for (at, node) in nodes.iter().enumerate() {
-                let (targets, ingress) =
-                    ([("both".into(), target(0)), ("far".into(), target(1))].into(), vec!["both".into(), "far".into()]);
+                let targets = [("both".into(), target(0)), ("far".into(), target(1))].into();
+                let ingress = vec!["both".into(), "far".into()];
                 let callers =
                     ["both", "far"].map(|target| AllowedCaller { service: String::new(), target: target.into(), nodes: vec![] }).into();
                 node.links.set(LinkTable { targets, ingress, callers, ..table(&nodes, at, |_| {}) });
                 node.until_ordered(|_| true).await;
             }
-            let (links, mut open) = (nodes[0].tell(&Message::Visits).await?, Vec::new());
+            let links = nodes[0].tell(&Message::Visits).await?;
+            let mut open = Vec::new();
             // Of 250 places, each service gets seven eighths of those that are left.
             for (target, count, relayed, others) in
                 [("both", 3_000, 219, UpstreamReply::Direct { task: Some(TaskNumber(0)) }), ("far", 100, 28, UpstreamReply::Full)]
             {
-                let (visit, mut answers) =
-                    (frame::framed(&UpstreamRequest { target: target.into(), port: 80, wanted: Some(TaskNumber(1)) })?, Vec::new());
+                let visit = frame::framed(&UpstreamRequest { target: target.into(), port: 80, wanted: Some(TaskNumber(1)) })?;
+                let mut answers = Vec::new();
                 for _ in 0..count {
                     let (ours, theirs) = Async::<UnixStream>::pair()?;
                     descriptor::send_with(&links, theirs, &visit).await?;

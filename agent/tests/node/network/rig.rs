@@ -58,21 +58,25 @@ pub struct Runner {
 impl Node {
     pub fn new(authority: &Authority, spawner: &Spawner) -> io::Result<Node> {
         let _folder = tempfile::tempdir()?;
-        let (folder, host) = (_folder.path().to_owned(), IpAddr::from([127, 0, 0, 1]));
+        let folder = _folder.path().to_owned();
+        let host = IpAddr::from([127, 0, 0, 1]);
         let key = disco_pki::public_key(&KeyFiles::new(&folder).key_or_new().expect("the folder is ours")).expect("it is a key");
         let id = disco_pki::node_of(&key);
         let certificate = authority.sign_node(id, &key, 1_700_000_000_000).expect("a key has 32 bytes");
         KeyFiles::new(&folder).save_certificates(&certificate, authority.certificate()).expect("the folder is ours");
         let place =
             ProcessSetup { node: id, host: host.to_string(), runner: folder.join("runner.sock"), folder: folder.clone(), is_service: true };
-        let (links, port) = (Links::new(place, spawner), Async::<TcpListener>::bind((host, 0))?);
-        let (at, taking) = (port.get_ref().local_addr()?, links.clone());
+        let links = Links::new(place, spawner);
+        let port = Async::<TcpListener>::bind((host, 0))?;
+        let at = port.get_ref().local_addr()?;
+        let taking = links.clone();
         let accepting = Some(spawner.0.spawn(async move {
             loop {
                 taking.take(port.accept().await?.0.into_inner()?);
             }
         }));
-        let ((tun, queue), listener) = (UnixDatagram::pair()?, || TcpListener::bind((host, 0)));
+        let (tun, queue) = UnixDatagram::pair()?;
+        let listener = || TcpListener::bind((host, 0));
         fs::write(folder.join("count"), "0\n")?;
         let others = [listener()?.into(), listener()?.into(), File::open(folder.join("count"))?.into(), queue.into()];
         let runner = Arc::new(Runner {
@@ -115,7 +119,8 @@ impl Node {
 impl Runner {
     pub fn start(self: &Arc<Runner>, spawner: &Spawner) -> io::Result<Task<io::Result<()>>> {
         let listener = Async::<UnixListener>::new(disco_os::resident::listen(&self.folder.join("runner.sock"), None)?)?;
-        let (runner, executor) = (self.clone(), spawner.0.clone());
+        let runner = self.clone();
+        let executor = spawner.0.clone();
         Ok(spawner.0.spawn(async move {
             let mut connections = Vec::new();
             loop {
@@ -128,8 +133,8 @@ impl Runner {
         let Some(Request::Link(request)) = frame::receive(&mut &stream).await? else { return Ok(()) };
         let answer = match request {
             LinkRequest::Begin { runner, .. } => {
-                let (home, program) =
-                    (ProcessFiles { folder: &self.folder, role: ResidentProcess::Links }, Path::new(env!("CARGO_BIN_EXE_discod")));
+                let home = ProcessFiles { folder: &self.folder, role: ResidentProcess::Links };
+                let program = Path::new(env!("CARGO_BIN_EXE_discod"));
                 let small = self.folder.join("small");
                 // Written by a child, so that no fork of this process holds it open.
                 let write = r#"printf '#!/bin/sh\nulimit -d 32000; exec "%s" "$@"' "$1" >"$0"; chmod +x "$0""#;

@@ -52,7 +52,8 @@ async fn change(rig: &Rig, before: &Option<String>) -> Option<String> {
 #[test]
 fn a_program_checks_the_task_with_its_environment_and_repeated_passes_are_not_reported() {
     on_a_node(async |rig, ground| {
-        let (file, runs) = (ground.path().join("works"), ground.path().join("runs"));
+        let file = ground.path().join("works");
+        let runs = ground.path().join("runs");
         let script = r#"echo >> "$RUNS"; [ -e "$FILE" ] || { echo "$DISCO_TASK:  no file" >&2; exit 3; }"#;
         let mut order = checked(1, program(script));
         let text = |path: &Path| path.display().to_string();

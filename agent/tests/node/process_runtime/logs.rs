@@ -34,7 +34,8 @@ fn a_log_is_cut_at_a_line_and_has_the_time_of_each_line() {
         let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
         assert!(lines[0].text.ends_with(line.as_bytes()) && lines[0].text[0].is_ascii_digit(), "the first line must be whole");
         assert!(lines.windows(2).all(|pair| pair[0].at_ms <= pair[1].at_ms), "timestamps must not go backwards");
-        let (first, last) = (lines[0].at_ms, lines[lines.len() - 1].at_ms);
+        let first = lines[0].at_ms;
+        let last = lines[lines.len() - 1].at_ms;
         let since = rig.lines(LineFilter { service: "web".into(), since_ms: last, ..LineFilter::default() }).await;
         assert!(since.len() <= lines.len() && since.iter().all(|line| line.at_ms >= last), "{first} to {last}");
         rig.stop(1, 9, 0).await;

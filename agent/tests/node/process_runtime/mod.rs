@@ -67,7 +67,8 @@ fn a_task_has_exactly_the_documented_environment() {
         for line in ["GREETING=hello", "DISCO_SERVICE=web", "DISCO_TASK=web.3", "DISCO_ADDRESS=127.0.0.1", "DISCO_NODE_NAME=n1"] {
             assert!(has(line), "{line} is missing in {text:#?}");
         }
-        let (first, second) = (ports[&80], ports[&443]);
+        let first = ports[&80];
+        let second = ports[&443];
         assert!(first != second && has(&format!("PORT={first}")) && has(&format!("DISCO_PORT_443={second}")), "{text:#?}");
         assert!(!text.iter().any(|line| line.starts_with("CARGO")), "the task must not inherit the daemon's variables");
         assert!(!has("4"), "only stdio and descriptor 3 (used by `ls`) may be open: {text:#?}");

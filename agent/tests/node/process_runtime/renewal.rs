@@ -78,7 +78,8 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
         for number in 1..=TASKS {
             rig.call_start(shell(number, &format!("seq {}; exit {number}", last_of(number))));
         }
-        let (mut ends, mut renewals) = (BTreeMap::new(), 0);
+        let mut ends = BTreeMap::new();
+        let mut renewals = 0;
         while ends.len() < TASKS as usize || renewals < 6 {
             let program = if renewals % 2 == 0 { second.join("discod") } else { DISCOD.into() };
             // On a busy machine, the output may not settle in time. The runner then refuses, and must lose nothing by that either.
@@ -101,7 +102,8 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
         println!("{renewals} renewals");
         assert_eq!(ends, (1..=TASKS).map(|number| (number, ProcessExit::Code(number as i32))).collect());
         for number in 1..=TASKS {
-            let (log, wanted) = (LogFile::in_folder(&rig.logs.join(format!("{number}.web"))), length_of_seq(last_of(number)));
+            let log = LogFile::in_folder(&rig.logs.join(format!("{number}.web")));
+            let wanted = length_of_seq(last_of(number));
             until("all output", BOUND, || (log.length().ok()? >= wanted).then_some(()));
             assert_eq!(log.length().expect("the log can be read"), wanted, "task {number}");
             let lines = rig.lines(LineFilter { service: "web".into(), task: number.to_string(), ..LineFilter::default() }).await;

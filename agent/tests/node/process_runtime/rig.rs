@@ -66,7 +66,8 @@ impl Rig {
         };
         let report = Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
         let place = place(folder);
-        let (tasks, logs) = (place.tasks.clone(), place.logs.clone());
+        let tasks = place.tasks.clone();
+        let logs = place.logs.clone();
         let setting = ImageSettings {
             folder: folder.join("images"),
             program: place.program.clone(),

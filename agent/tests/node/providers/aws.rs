@@ -228,7 +228,8 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
     // port to all addresses, and also when the service no longer needs the port.
     let own_rule = Rule::tcp(8081, Peer::Ipv4("203.0.113.7/32".into()));
     aws.client().authorize_ingress(&group, std::slice::from_ref(&own_rule)).expect("the port was opened");
-    let (web, dns) = (OpenPort::tcp(8081), OpenPort { port: 53, udp: true });
+    let web = OpenPort::tcp(8081);
+    let dns = OpenPort { port: 53, udp: true };
     let change = |open: &[OpenPort], close: &[OpenPort]| PortChanges {
         open: open.iter().copied().collect(),
         close: close.iter().copied().collect(),

@@ -20,10 +20,12 @@ fn code<T>(result: Result<T, Error>) -> String {
 
 #[test]
 fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_closed_it() {
-    let (cloud, cluster) = (Cloud::start(), ClusterId(0xd15c));
+    let cloud = Cloud::start();
+    let cluster = ClusterId(0xd15c);
     // This test checks each single answer. `on_aws/disks.rs` has a leader, which repeats calls for disks that EC2 does not know yet.
     cloud.settings(r#"{"unknown_for": 0}"#);
-    let (admin, person) = (cloud.client("ADMIN"), AwsProvider::with_client(cloud.client("AWS"), cluster, "demo".into()));
+    let admin = cloud.client("ADMIN");
+    let person = AwsProvider::with_client(cloud.client("AWS"), cluster, "demo".into());
     let role = person.ensure_profile(&person.resolve(&MachineChoice::default()).expect("EC2 has the image")).expect("IAM works");
     let aws = AwsProvider::with_client(cloud.client_of_role(&role), cluster, "demo".into());
     let creates = |gib: u32| {
@@ -92,7 +94,8 @@ fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_clos
 
     let launches = |kind: &str| {
         let root_disk = Some(RootDisk { device: "/dev/sda1".into(), size_gib: Some(8), kind: kind.into() });
-        let (tags, plain) = (tags::of_cluster(cluster, kind), RunInstances::new("ami-0a00000000000c602", "t4g.micro", kind));
+        let tags = tags::of_cluster(cluster, kind);
+        let plain = RunInstances::new("ami-0a00000000000c602", "t4g.micro", kind);
         code(aws.client().run_instances(&RunInstances { root_disk, tags, ..plain }))
     };
     assert_eq!(["io2", "gp3"].map(launches), [DENIED, ""]);

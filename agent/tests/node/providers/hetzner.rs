@@ -52,7 +52,8 @@ impl There {
     }
 
     fn functions(&self) -> disco_provider::script::ScriptCaller {
-        let (scripts, module) = (self.scripts.clone(), self.module.clone());
+        let scripts = self.scripts.clone();
+        let module = self.module.clone();
         Box::new(move |function, args| {
             let idle = scripts.lock().expect("no call panics").pop();
             let script = idle.unwrap_or_else(|| script_of(module.clone()));

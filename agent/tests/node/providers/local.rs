@@ -126,7 +126,8 @@ fn the_first_instance_originates_and_the_others_join() {
     let config = |id: &str| {
         fs::read_to_string(project.instance(id).join("disco.toml")).expect("the file can be read").parse::<toml::Table>().expect("TOML")
     };
-    let (first, second) = (config("i-1"), config("i-2"));
+    let first = config("i-1");
+    let second = config("i-2");
     assert_eq!(first["originate"].as_bool(), Some(true));
     assert!(!second.contains_key("originate") && !first.contains_key("token"));
     assert_eq!(second["token"].as_str(), Some("DISCO1-digest-secret"));

@@ -376,7 +376,8 @@ fn a_script_that_registers_other_functions_the_second_time_gets_an_error() {
     // configure() calls every() only if the cluster has no leader. Only the session `second` reports a leader, so configure() registers
     // different functions with that session.
     let source = "export async function configure(cluster) {\n  if ((await cluster.leader()) === null) every('1s', () => {});\n  cluster.on('leader', () => {});\n}";
-    let (first, second) = (Session::default(), Session { leader: Some("n1"), ..Session::default() });
+    let first = Session::default();
+    let second = Session { leader: Some("n1"), ..Session::default() };
     smol::block_on(async {
         let mut host = host(source);
         host.configure(&first).await.expect("the script succeeds");
@@ -468,7 +469,8 @@ fn a_hook_that_waits_for_ever_is_stopped_and_the_next_one_runs() {
     "#;
     let modules = memory(&[("cluster.js", &format!("{INIT}{source}"))]);
     let mut host = ScriptHost::for_cluster(ScriptOptions { limits, ..options(modules) });
-    let (session, slow) = (Session::default(), Session { leader: Some("slow"), ..Session::default() });
+    let session = Session::default();
+    let slow = Session { leader: Some("slow"), ..Session::default() };
     smol::block_on(async {
         let too_long = |error: ScriptError| error.in_words();
         let error = too_long(host.configure(&slow).await.expect_err("a hook that waits for ever is stopped"));

@@ -59,7 +59,8 @@ fn serve(listener: &TcpListener) {
         let mut connection = connection.expect("a client connects");
         let request = read_request(&mut connection);
         let mut words = request.split(' ');
-        let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let method = words.next().unwrap_or_default();
+        let path = words.next().unwrap_or_default();
         let (status, body) = match path {
             "/stop" => return,
             "/hang" => {
@@ -82,7 +83,8 @@ fn serve(listener: &TcpListener) {
 }
 
 fn read_request(connection: &mut TcpStream) -> String {
-    let (mut request, mut buffer) = (Vec::new(), [0; 1024]);
+    let mut request = Vec::new();
+    let mut buffer = [0; 1024];
     loop {
         let n = connection.read(&mut buffer).unwrap_or(0);
         request.extend_from_slice(&buffer[..n]);

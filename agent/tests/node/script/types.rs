@@ -86,7 +86,8 @@ fn declared() -> BTreeSet<String> {
 #[test]
 fn the_types_declare_exactly_what_the_bindings_have() {
     let refused = |name: &String| !REFUSED.iter().any(|r| name == r || name.strip_prefix(r).is_some_and(|rest| rest.starts_with('.')));
-    let (bound, declared) = (bound(), declared());
+    let bound = bound();
+    let declared = declared();
     assert!(declared.contains("Cluster.scale") && declared.contains("Key.set") && declared.len() > 30, "names are missing: {declared:?}");
     for name in REFUSED {
         assert!(bound.contains(name) && !declared.contains(name), "{name} exists only to be refused, so the types must not declare it");

@@ -100,7 +100,8 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
         return;
     }
     let pebble = Pebble::start(LONG_SECS);
-    let (issuer, authority) = (until("pebble answers", BOUND, || pebble.issuer()), proxy(&pebble));
+    let issuer = until("pebble answers", BOUND, || pebble.issuer());
+    let authority = proxy(&pebble);
     let CertificateResult::AccountMade { key: account, thumbprint } = with(None, &CertificateCall::MakeAccount) else {
         panic!("no account")
     };

@@ -57,7 +57,8 @@ fn is_accepted(issuer: &str, chain: &str, name: &str) -> bool {
     roots.add_parsable_certificates(of_pem(issuer));
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().expect("there is a root");
-    let (chain, name) = (of_pem(chain), ServerName::try_from(name.to_owned()).expect("a valid name"));
+    let chain = of_pem(chain);
+    let name = ServerName::try_from(name.to_owned()).expect("a valid name");
     verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()
 }
 
@@ -78,7 +79,10 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     answer_challenges(thumbprint.clone());
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
     let order = |name: &String| {
-        let (name, authority, account, thumbprint) = (name.clone(), authority.clone(), account.clone(), thumbprint.clone());
+        let name = name.clone();
+        let authority = authority.clone();
+        let account = account.clone();
+        let thumbprint = thumbprint.clone();
         until("an order begins", BOUND, || {
             let call = CertificateCall::Order {
                 binding: None,
@@ -99,8 +103,11 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     };
     let orders: Vec<(String, String, SecretValue)> = names.iter().map(order).collect();
     let go_on = |(name, url, key): &(String, String, SecretValue), may_finalize: bool| {
-        let (name, url, key) = (name.clone(), url.clone(), may_finalize.then(|| key.clone()));
-        let (authority, account) = (authority.clone(), account.clone());
+        let name = name.clone();
+        let url = url.clone();
+        let key = may_finalize.then(|| key.clone());
+        let authority = authority.clone();
+        let account = account.clone();
         acme::carry_out(&CertificateCall::Continue { name, authority, account, url, key, dns: None }, &no_script).1
     };
     for order in &orders {
@@ -194,7 +201,9 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
         texts.first().map_or_else(|| order("clear-txt", ""), |text| order("set-txt", text))
     };
     let name = "*.example.org".to_owned();
-    let (order, authority_of, account_of) = (name.clone(), authority.clone(), account.clone());
+    let order = name.clone();
+    let authority_of = authority.clone();
+    let account_of = account.clone();
     let call = CertificateCall::Order {
         binding: None,
         name: order,
@@ -209,7 +218,11 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     };
     let chain = until("the certificate arrives", BOUND, || {
         let step = |key| {
-            let (name, authority, account, url, dns) = (name.clone(), authority.clone(), account.clone(), url.clone(), dns.clone());
+            let name = name.clone();
+            let authority = authority.clone();
+            let account = account.clone();
+            let url = url.clone();
+            let dns = dns.clone();
             acme::carry_out(&CertificateCall::Continue { name, authority, account, url, key, dns }, &script).1
         };
         match step(None) {
@@ -256,7 +269,10 @@ fn a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there() {
     });
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
     let [checked, insisted] = [false, true].map(|insists| {
-        let (name, authority, account, thumbprint) = (name.clone(), authority.clone(), account.clone(), thumbprint.clone());
+        let name = name.clone();
+        let authority = authority.clone();
+        let account = account.clone();
+        let thumbprint = thumbprint.clone();
         step(CertificateCall::Order { name, authority, account, binding: None, thumbprint, insists, dns: None })
     });
     assert!(matches!(&checked, CertificateResult::NotNow { why, .. } if why.contains("127.0.0.2, but that redirects")), "{checked:?}");

@@ -38,8 +38,9 @@ fn delete(ground: &Ground, volume: (&str, u64)) -> bool {
 
 /// Returns the outcome, and the bytes that the node has fetched.
 fn carry_out(ground: &Ground, volume: (&str, u64), order: &ChildOrder) -> (CopyOutcome, usize) {
-    let (mut stream, mut folder, mut fetched) =
-        (ask(ground, volume, VolumeWork::Copy), FolderStorage(ground.path().join("data/copies")), 0);
+    let mut stream = ask(ground, volume, VolumeWork::Copy);
+    let mut folder = FolderStorage(ground.path().join("data/copies"));
+    let mut fetched = 0;
     send(&mut stream, order).expect("the child listens");
     loop {
         let mut next = || receive(&mut stream).expect("the child lives").expect("the child lives");
@@ -114,7 +115,9 @@ fn names(folder: &Path) -> Vec<String> {
 #[test]
 fn a_standby_follows_copies_and_sizes_and_becomes_the_volume_without_a_transfer() {
     let ground = Ground::new();
-    let (image, mut rig, source) = (busybox(&ground), ground.connect(), ground.path().join("source"));
+    let image = busybox(&ground);
+    let mut rig = ground.connect();
+    let source = ground.path().join("source");
     ground.network.text(&format!("mkdir {0} && head -c 1000000 /dev/urandom >{0}/photo", source.display()));
     let copies = ["one\n".into(), "two\n".into(), "large\n".repeat(3 << 20)].map(|text: String| {
         fs::write(source.join("text"), text).expect("the disk works");
@@ -139,7 +142,8 @@ fn a_standby_follows_copies_and_sizes_and_becomes_the_volume_without_a_transfer(
 #[test]
 fn a_standby_without_root_changes_read_only_files_and_folders() {
     let ground = Ground::of_person();
-    let (_rig, source) = (ground.connect(), ground.path().join("source"));
+    let _rig = ground.connect();
+    let source = ground.path().join("source");
     for (change, is_standby) in [("mkdir -p a/b; echo 1 >a/b/c; echo 1 >a/d", true), ("rm -r a/b; echo 2 >a/d; ln a/d a/e", false)] {
         ground.network.text(&format!("set -e; umask 022; mkdir -p {0}; cd {0}; {change}; chmod -R a-w a", source.display()));
         let (outcome, _) = carry_out(&ground, ("db", 7), &to_fill(&copy(&ground, &source), None, is_standby));
@@ -152,7 +156,9 @@ fn a_standby_without_root_changes_read_only_files_and_folders() {
 #[test]
 fn a_folder_of_the_node_is_copied_in_a_pause_without_the_keys_and_is_never_changed() {
     let ground = Ground::new();
-    let (image, mut rig, photos) = (busybox(&ground), ground.connect(), ground.path().join("photos"));
+    let image = busybox(&ground);
+    let mut rig = ground.connect();
+    let photos = ground.path().join("photos");
     let mount = Mount::new(MountSource::Node(photos.display().to_string()), "/photos".into(), false);
     let script = "cd /photos; echo >a; echo >z; echo began; while :; do echo >>a; echo >>z; done";
     rig.start(&TaskOrder { volumes: vec![3], ..order(1, &["sh", "-c", script], |_, container| container.mounts = vec![mount]) }, &image);

@@ -53,11 +53,15 @@ impl Drop for Unmount {
 
 #[test]
 fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
-    let ((blank, own), (used, other)) = (disk(), disk());
+    let (blank, own) = disk();
+    let (used, other) = disk();
     let mut ground = Ground::new();
-    let (image, folder) = (busybox(&ground), ground.tasks().join("volumes"));
+    let image = busybox(&ground);
+    let folder = ground.tasks().join("volumes");
     let _unmount = Unmount(folder.clone());
-    let (volume, note, mut number) = (ground.volumes().join("_/db.7"), folder.with_extension("device"), 0);
+    let volume = ground.volumes().join("_/db.7");
+    let note = folder.with_extension("device");
+    let mut number = 0;
     // Keep all connections open, because the runner exits if it has no tasks and no daemon is connected.
     let mut daemons = Vec::new();
     let mut run = |device: Option<&str>, mib| {
@@ -107,7 +111,8 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
 #[test]
 fn a_large_blank_device_can_clone_files_and_one_with_ext4_stays_as_it_is() {
     for has_ext4 in [false, true] {
-        let ((_open, device), around) = (disk_of(2 << 30), tempfile::tempdir().expect("a temporary folder"));
+        let (_open, device) = disk_of(2 << 30);
+        let around = tempfile::tempdir().expect("a temporary folder");
         if has_ext4 {
             make_labelled_ext4(&device, "disco-volumes");
         }
@@ -117,7 +122,8 @@ fn a_large_blank_device_can_clone_files_and_one_with_ext4_stays_as_it_is() {
         fs::write(folder.join("rows"), "row").expect("the device works");
         unmount(&folder, UnmountFlags::DETACH).expect("it is mounted");
         provide(&folder, Some(&device)).expect("the device is recognized");
-        let (rows, clone) = (File::open(folder.join("rows")).expect("it is kept"), File::create(folder.join("clone")).expect("a file"));
+        let rows = File::open(folder.join("rows")).expect("it is kept");
+        let clone = File::create(folder.join("clone")).expect("a file");
         assert_eq!(rustix::fs::ioctl_ficlone(clone, rows).is_ok(), !has_ext4, "this test needs xfsprogs and a kernel with XFS");
     }
 }

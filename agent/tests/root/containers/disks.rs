@@ -23,7 +23,9 @@ fn a_disk_is_formatted_once_and_closed_only_when_nothing_has_it_mounted() {
     syscall::leave_namespaces().expect("this test needs root");
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).expect("this test needs root");
     mount("tmpfs", "/sys/block", "tmpfs", MountFlags::empty(), None).expect("this test needs root");
-    let ((content, own), (_other, other), folder) = (loop_device(), loop_device(), tempfile::tempdir().expect("a temporary folder"));
+    let (content, own) = loop_device();
+    let (_other, other) = loop_device();
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("_/data.7");
     let order = |id: &str, turn, opens, may_format| {
         disk::carry_out(&path, &DiskOrder { name: "data".into(), number: 7, id: id.into(), turn, opens, may_format })

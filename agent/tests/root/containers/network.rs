@@ -74,7 +74,8 @@ fn serve_at(network: &Network, address: &'static str, port: u16) {
 
 fn a_port_is_open_at_the_nodes_address_and_nowhere_else(way: Way) {
     let ground = Ground::new();
-    let (image, other) = (busybox(&ground), neighbour(&ground));
+    let image = busybox(&ground);
+    let other = neighbour(&ground);
     let mut rig = way.connect(&ground, NODE);
     let (_, ports) = rig.start(&server(1, vec![port(80, None, false)]), &image);
     let (_, public) = rig.start(&server(2, vec![port(80, Some(8080), false)]), &image);
@@ -117,7 +118,8 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else(way: Way) {
 
 fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata_service(way: Way) {
     let ground = Ground::new();
-    let (image, other) = (busybox(&ground), neighbour(&ground));
+    let image = busybox(&ground);
+    let other = neighbour(&ground);
     other.text("ip addr add 169.254.169.254/32 dev lo && ip addr add 203.0.113.9/32 dev lo");
     ground.network.text(&format!("ip route add default via {OTHER}"));
     serve(&other, "203.0.113.9");
@@ -165,7 +167,8 @@ fn only_the_name_server_at_the_metadata_address_is_reached(way: Way) {
     let reached = |output: &str| output.matches("reached").count();
 
     let ground = Ground::new();
-    let (image, _cloud) = (busybox(&ground), cloud(&ground));
+    let image = busybox(&ground);
+    let _cloud = cloud(&ground);
     // Many distributions let the kernel drop packets from addresses to which it has no route.
     let strict = order(1, &["sh", "-c", &over_both], |_, container| {
         container.surroundings.get_or_insert_default().sysctls.insert("net.ipv4.conf.all.rp_filter".into(), "1".into());
@@ -191,7 +194,8 @@ fn only_the_name_server_at_the_metadata_address_is_reached(way: Way) {
 
     // Without root, datagrams go to the name server of this machine, whatever their address.
     let ground = Ground::of_person();
-    let (image, _cloud) = (busybox(&ground), cloud(&ground));
+    let image = busybox(&ground);
+    let _cloud = cloud(&ground);
     let output = ground.connect().script(&shell(1, &over_tcp), &image).join("\n");
     assert!(output.starts_with(METADATA) && reached(&output) == 1, "{output}");
 }
@@ -203,7 +207,8 @@ const ECHO: &str = "use Socket; socket(S, PF_INET, SOCK_DGRAM, 0); bind(S, socka
 
 fn datagrams_arrive_also_after_an_update(way: Way) {
     let ground = Ground::new();
-    let (mut image, other) = (busybox(&ground), neighbour(&ground));
+    let mut image = busybox(&ground);
+    let other = neighbour(&ground);
     image.layers.push(layer(&ground, 2, |root| {
         ["lib", "lib64"].iter().for_each(|name| symlink(format!("usr/{name}"), root.join(name)).expect("the disk works"));
     }));
@@ -233,12 +238,14 @@ fn datagrams_arrive_also_after_an_update(way: Way) {
 
 fn several_runners_share_a_machine_and_a_strict_firewall(way: Way) {
     let ground = Ground::new();
-    let (image, _other) = (busybox(&ground), neighbour(&ground));
+    let image = busybox(&ground);
+    let _other = neighbour(&ground);
     // Set the firewall policy that ufw and Docker use.
     ground.network.text("nft 'table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }'");
     let second = ground.beside();
     busybox(&second);
-    let (mut one, mut two) = (way.connect(&ground, HOST), way.connect(&second, "127.0.5.2"));
+    let mut one = way.connect(&ground, HOST);
+    let mut two = way.connect(&second, "127.0.5.2");
     // Each of the two nodes has its own loopback address, so both can use the same public port.
     for rig in [&mut one, &mut two] {
         rig.start(&server(1, vec![port(80, Some(8000), false)]), &image);
@@ -264,7 +271,8 @@ fn several_runners_share_a_machine_and_a_strict_firewall(way: Way) {
 
 fn containers_on_a_node_with_only_ipv6_reach_others_and_can_be_reached(way: Way) {
     let ground = Ground::new();
-    let (image, other) = (busybox(&ground), neighbour(&ground));
+    let image = busybox(&ground);
+    let other = neighbour(&ground);
     other.text("ip addr add 2001:db8::9/128 dev lo");
     ground.network.text("ip -6 route add default via fd00:5::2");
     let mut rig = way.connect(&ground, "fd00:5::1");
@@ -282,7 +290,9 @@ fn containers_on_a_node_with_only_ipv6_reach_others_and_can_be_reached(way: Way)
 
 fn one_port_leads_to_two_services_at_two_addresses_also_after_a_firewall_reload(way: Way) {
     let ground = Ground::new();
-    let (image, _other, mut rig) = (busybox(&ground), neighbour(&ground), way.connect(&ground, NODE));
+    let image = busybox(&ground);
+    let _other = neighbour(&ground);
+    let mut rig = way.connect(&ground, NODE);
     let tasks = [(1, NODE), (2, "127.0.0.1")];
     for (number, at) in tasks {
         rig.start(&server(number, vec![PortSpec { at: Some(at.into()), ..port(80, Some(8080), false) }]), &image);
@@ -295,7 +305,9 @@ fn one_port_leads_to_two_services_at_two_addresses_also_after_a_firewall_reload(
 
 fn segments_fit_the_way_out(way: Way) {
     let ground = Ground::new();
-    let (image, other, mut rig) = (busybox(&ground), neighbour(&ground), way.connect(&ground, NODE));
+    let image = busybox(&ground);
+    let other = neighbour(&ground);
+    let mut rig = way.connect(&ground, NODE);
     ground.network.text("ip link set wire mtu 1300");
     // Only the other machine believes in 1500 bytes, and the cable drops its large packets without a word.
     other.text("ip link set wire gso_max_segs 1");

@@ -113,7 +113,8 @@ fn the_error_names_what_an_ordinary_user_lacks_and_the_command_that_helps() {
     let ids = fs::read_to_string("/etc/subuid").expect("the file exists");
     let range = ids.lines().find_map(|line| line.strip_prefix(&format!("{name}:"))).expect("useradd gives ids");
     let (first, count) = range.split_once(':').expect("two numbers");
-    let (first, count): (u32, u32) = (first.parse().expect("a number"), count.parse().expect("a number"));
+    let first: u32 = first.parse().expect("a number");
+    let count: u32 = count.parse().expect("a number");
     let taken = Command::new("usermod").args(["--del-subuids", &format!("{first}-{}", first + count - 1), &name]).status();
     assert!(taken.expect("the program starts").success());
     let mut rig = ground.connect();

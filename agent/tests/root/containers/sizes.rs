@@ -92,14 +92,16 @@ fn tasks_share_one_limited_file_system_across_crashes_and_never_get_an_empty_one
 #[test]
 fn a_size_is_added_raised_lowered_and_removed_without_a_loss() {
     let ground = Ground::new();
-    let (image, mut rig) = (busybox(&ground), ground.connect());
+    let image = busybox(&ground);
+    let mut rig = ground.connect();
     // The volume starts as a plain folder. Before the runner applies a size limit, it must wait until the task that writes to the folder
     // has ended.
     let write = "head -c 12582912 /dev/urandom >/data/rows; chown app /data /data/rows; chmod 750 /data; \
                  trap 'echo last >/data/end; exit' TERM; echo ready; while :; do sleep 0.05; done";
     rig.start(&with_size(1, None, write), &image);
     rig.line(1, |line| line == "ready");
-    let (rows, other) = (fs::read(path(&ground).join("rows")).expect("the task wrote it"), path(&ground).join("other"));
+    let rows = fs::read(path(&ground).join("rows")).expect("the task wrote it");
+    let other = path(&ground).join("other");
     fs::hard_link(path(&ground).join("rows"), &other).expect("the disk works");
     rustix::fs::setxattr(&other, "user.kind", b"rows", rustix::fs::XattrFlags::empty()).expect("the disk works");
     rig.call_start(&with_size(2, Some(32), "sleep 600"), &image);
@@ -132,7 +134,8 @@ fn a_size_is_added_raised_lowered_and_removed_without_a_loss() {
 #[test]
 fn a_large_volume_has_xfs_and_changes_its_size_like_one_with_ext4() {
     let ground = Ground::new();
-    let (image, mut rig) = (busybox(&ground), ground.connect());
+    let image = busybox(&ground);
+    let mut rig = ground.connect();
     let look = "echo row >>/data/rows; echo $(wc -l </data/rows) $(stat -fc %t /data) $((($(stat -fc %b /data) + 131072) >> 18))";
     let (xfs, ext4) = ("58465342", "ef53");
     for (number, (gib, kind)) in (1..).zip([(2, xfs), (5, xfs), (6, xfs), (3, xfs), (1, ext4), (2, ext4)]) {
@@ -150,10 +153,13 @@ fn a_large_volume_has_xfs_and_changes_its_size_like_one_with_ext4() {
 #[test]
 fn a_copy_of_a_large_volume_clones_what_has_changed() {
     let ground = Ground::new();
-    let (image, mut rig) = (busybox(&ground), ground.connect());
+    let image = busybox(&ground);
+    let mut rig = ground.connect();
     rig.script(&with_size(1, Some(2048), "cd /data; mkdir b; for f in a b/c d; do head -c 3000000 /dev/urandom >$f; done"), &image);
     let mounted = loop_volume::mount(&path(&ground)).expect("the volume is sound");
-    let (data, names, mut expected) = (mounted.data(), ["a", "b/c", "d"], Vec::new());
+    let data = mounted.data();
+    let names = ["a", "b/c", "d"];
+    let mut expected = Vec::new();
     let mut pause = |pause: bool| {
         for name in names {
             fs::File::options().write(true).open(data.join(name))?.write_all_at(&[pause.into(); 9000], 2_995_000)?;
@@ -161,7 +167,9 @@ fn a_copy_of_a_large_volume_clones_what_has_changed() {
         }
         Ok(())
     };
-    let (mut place, secret, spool) = (FolderStorage(ground.path().join("repository")), RepositorySecret([1; 32]), ground.path().to_owned());
+    let mut place = FolderStorage(ground.path().join("repository"));
+    let secret = RepositorySecret([1; 32]);
+    let spool = ground.path().to_owned();
     let options = CopyOptions { spool, spool_bytes_max: 0, host: "n1".into(), tags: vec![], skip: vec![], pause_max: BOUND, parent: None };
     disco_copies::create(&mut place, &secret).expect("a repository");
     let copied = disco_copies::copy(&mut place, &secret, &[("data", &data)], &options, &mut pause).expect("a copy");
@@ -174,7 +182,8 @@ fn a_copy_of_a_large_volume_clones_what_has_changed() {
 #[test]
 fn a_node_without_root_says_that_it_cannot_limit_a_volume() {
     let ground = Ground::of_person();
-    let (image, mut rig) = (busybox(&ground), ground.connect());
+    let image = busybox(&ground);
+    let mut rig = ground.connect();
     let why = rig.try_start(&with_size(1, Some(32), "true"), &image).expect_err("the runner is not root");
     assert!(why.contains("`size` needs root"), "{why}");
     assert_eq!(rig.script(&with_size(2, None, "echo runs"), &image), ["runs"]);

@@ -38,7 +38,8 @@ impl Way {
 
 /// Seats the tasks 1 to 3 as three services without links.
 async fn hold(ground: &Ground, host: &str) -> io::Result<UnixStream> {
-    let (mut stream, own) = (Async::<UnixStream>::connect(ground.tasks().join(SOCKET)).await?, Ipv4Address(address_of(0).range().0 + 1));
+    let mut stream = Async::<UnixStream>::connect(ground.tasks().join(SOCKET)).await?;
+    let own = Ipv4Address(address_of(0).range().0 + 1);
     frame::send(&mut stream, &Request::Link(LinkRequest::Switch { own, host: host.into() })).await?;
     assert_eq!(frame::receive(&mut stream).await?, Some(LinkAnswer::Switch { has_tun: true }));
     for _ in 0..5 {

@@ -45,7 +45,8 @@ fn a_layer_arrives_in_pieces_from_another_host_with_tokens_that_expire() {
             if asked.0.contains("\r\nauthorization:") { Answer::Say("400 Bad Request".into(), Vec::new()) } else { Answer::Cut(700_000) }
         }
     });
-    let (place, uses) = (store.address.clone(), AtomicUsize::new(0));
+    let place = store.address.clone();
+    let uses = AtomicUsize::new(0);
     let proxy = Proxy::start(&registry.address, |own| {
         let challenge = format!(
             "401 Unauthorized\r\nWWW-Authenticate: Bearer realm=\"http://{own}/token\",service=\"a b\",scope=\"repository:acme/app:pull\""

@@ -162,7 +162,8 @@ fn no_archive_changes_files_outside_its_layer() {
 fn an_incomplete_layer_leaves_no_files() {
     let rig = Rig::new();
     let archive = Archive::default().file("a", "a").add(Entry { path: "b", content: &[7; 300_000], ..PLAIN }).end();
-    let (name, plain) = (digest(&archive), &archive[..]);
+    let name = digest(&archive);
+    let plain = &archive[..];
     let why = rig.unpack(&gzip(plain), digest(b"other"), &[], usize::MAX).expect_err("a layer with the wrong digest is refused");
     assert!(why.contains("has the digest") && why.contains(&name.to_string()), "{why}");
     let why = rig.unpack(plain, name, &[], 200_000).expect_err("a truncated layer is refused");
@@ -226,7 +227,8 @@ fn a_layer_that_the_disk_has_no_room_for_is_not_unpacked_again_and_again() {
     let disk = Disk(folder.clone());
     let content = vec![b'x'; 100 << 20];
     let archive = Archive::default().add(Entry { path: "large", content: &content, ..PLAIN }).end();
-    let (packed, name) = (gzip(&archive), digest(&archive));
+    let packed = gzip(&archive);
+    let name = digest(&archive);
     let unpack = || rig.unpack(&packed, name, &[], usize::MAX);
     for reason in ["has no room for it", "needs more than the 6"] {
         let why = unpack().expect_err("64 MiB must stay free, so the disk is too small");

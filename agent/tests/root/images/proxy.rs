@@ -52,7 +52,9 @@ impl Proxy {
     pub fn start<R: Fn(&Request) -> Answer + Send + Sync + 'static>(registry: &str, rule: impl FnOnce(&str) -> R) -> Proxy {
         let address = testkit::daemon::address();
         let listener = TcpListener::bind(&address).expect("no other test uses this address");
-        let (registry, heads, ends) = (registry.to_owned(), Mutex::default(), AtomicBool::new(false));
+        let registry = registry.to_owned();
+        let heads = Mutex::default();
+        let ends = AtomicBool::new(false);
         let inner = Arc::new(Inner { registry, rule: Box::new(rule(&address)), heads, ends });
         let serving = inner.clone();
         thread::spawn(move || {
@@ -84,7 +86,8 @@ impl Drop for Proxy {
 
 impl Inner {
     fn serve(&self, mut client: TcpStream) -> io::Result<()> {
-        let (mut head, mut byte) = (Vec::new(), [0]);
+        let mut head = Vec::new();
+        let mut byte = [0];
         while !head.ends_with(b"\r\n\r\n") {
             client.read_exact(&mut byte)?;
             head.push(byte[0]);
@@ -104,7 +107,8 @@ impl Inner {
             Answer::Tunnel => {
                 let mut registry = TcpStream::connect(&self.registry)?;
                 client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
-                let (mut from, mut to) = (client.try_clone()?, registry.try_clone()?);
+                let mut from = client.try_clone()?;
+                let mut to = registry.try_clone()?;
                 thread::spawn(move || io::copy(&mut from, &mut to).and(to.shutdown(Shutdown::Write)));
                 return io::copy(&mut registry, &mut client).and(client.shutdown(Shutdown::Write));
             }

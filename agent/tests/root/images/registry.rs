@@ -44,7 +44,8 @@ impl Registry {
 
     fn start(is_private: bool) -> Registry {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let (path, address) = (folder.path().display().to_string(), testkit::daemon::address());
+        let path = folder.path().display().to_string();
+        let address = testkit::daemon::address();
         let host = address.split(':').next().expect("the address has a host").to_owned();
         let mut config = json!({
             "version": 0.1,

@@ -52,7 +52,8 @@ fn a_registry_may_redirect_to_another_one_with_tokens() {
     let registry = Registry::open();
     let pushed = registry.push("moved/app", "1", &[layer("moved")], json!({}));
     let redirecting = |manifests: &Proxy, blobs: &Proxy| {
-        let (manifests, blobs) = (manifests.address.clone(), blobs.address.clone());
+        let manifests = manifests.address.clone();
+        let blobs = blobs.address.clone();
         Proxy::start(&registry.address, |_| {
             move |asked| {
                 let to = if asked.path().contains("/blobs/") { &blobs } else { &manifests };
@@ -60,7 +61,9 @@ fn a_registry_may_redirect_to_another_one_with_tokens() {
             }
         })
     };
-    let (public, private, storage) = (with_tokens(&registry, false), with_tokens(&registry, true), with_tokens(&registry, false));
+    let public = with_tokens(&registry, false);
+    let private = with_tokens(&registry, true);
+    let storage = with_tokens(&registry, false);
     for (manifests, blobs, login) in
         [(&public, &public, None), (&private, &private, login("user", "pass")), (&private, &storage, login("user", "pass"))]
     {
@@ -74,7 +77,8 @@ fn a_registry_may_redirect_to_another_one_with_tokens() {
 
 #[test]
 fn mirrors_come_before_docker_hub_which_has_what_they_lack() {
-    let (hub, copies) = (Registry::private(), Registry::open());
+    let hub = Registry::private();
+    let copies = Registry::open();
     let names = ["both", "damaged"];
     let [both, damaged] = names.map(|name| hub.push(&format!("library/{name}"), "1", &[layer(name)], json!({})));
     assert_eq!(names.map(|name| copies.push(&format!("library/{name}"), "1", &[layer(name)], json!({}))), [both, damaged]);
@@ -121,12 +125,14 @@ fn a_node_logs_in_to_ecr_with_its_role_unless_a_login_is_stored() {
         }
     });
     let outside = Proxy::start(&registry.address, |_| |_| Answer::Tunnel);
-    let (at, host) = (&aws.address, aws.address.split(':').next().expect("an address"));
+    let at = &aws.address;
+    let host = aws.address.split(':').next().expect("an address");
     let variables = format!(
         "HTTPS_PROXY=http://{} NO_PROXY={host} AWS_ENDPOINT_URL_ECR=http://{at} AWS_EC2_METADATA_SERVICE_ENDPOINT=http://{at}",
         outside.address
     );
-    let (rig, name) = (Rig::with_environment(&variables, registry.certificate(), Vec::new()), format!("{ECR}/app:1"));
+    let rig = Rig::with_environment(&variables, registry.certificate(), Vec::new());
+    let name = format!("{ECR}/app:1");
 
     assert_eq!(pull(&rig, &name, None), Ok(pushed));
     let calls = aws.asked("post / ");

@@ -218,7 +218,9 @@ services running.",
         summary: "build images, which `disco up` then runs",
         about: "The images go to the cluster. No service changes.",
         parse: |w| {
-            let (no_cache, pull, yes) = (w.switch("no-cache"), w.switch("pull"), w.switch("yes"));
+            let no_cache = w.switch("no-cache");
+            let pull = w.switch("pull");
+            let yes = w.switch("yes");
             Ok(Command::Build(BuildArgs { services: w.rest(0), arguments: variables(w.values("build-arg")), no_cache, pull, yes }))
         },
     },
@@ -318,8 +320,10 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         summary: "list the project's tasks, with their states and ports",
         about: "",
         parse: |w| {
-            let (quiet, stale, names, lines) =
-                (w.switch("quiet"), w.switch("stale"), w.switch("services"), w.value("format") == Some("json"));
+            let quiet = w.switch("quiet");
+            let stale = w.switch("stale");
+            let names = w.switch("services");
+            let lines = w.value("format") == Some("json");
             Ok(Command::Everyday(EverydayCommand::Ps(PsArgs {
                 services: w.rest(0),
                 quiet,

@@ -77,8 +77,10 @@ pub const SPECS: &[Spec] = &[
 name a Compose file in this folder, cluster.js declares its services (docs/compose.md). With --image, writes a new CA, a token, a
 disco.toml and this folder's project for the image of a node; a second call renews the project (docs/node-images.md).",
         parse: |w| {
-            let (image, provider) = (w.switch("image"), w.value("provider").unwrap_or("local").to_owned());
-            let (compose, eject) = (compose_files(w)?, w.switch("eject"));
+            let image = w.switch("image");
+            let provider = w.value("provider").unwrap_or("local").to_owned();
+            let compose = compose_files(w)?;
+            let eject = w.switch("eject");
             let wish = NodeImage {
                 volunteer: w.switch("volunteer"),
                 oci: w.switch("oci"),
@@ -227,7 +229,8 @@ fn compose_files(words: &ParsedArguments) -> Result<Option<ComposeFiles>, Failur
 
 /// `first` is empty if no Compose file is named.
 pub(super) fn typed_files(words: &ParsedArguments, operand: Option<&str>) -> ComposeFiles {
-    let (flagged, env_files) = (words.values("file"), words.values("env-file").to_vec());
+    let flagged = words.values("file");
+    let env_files = words.values("env-file").to_vec();
     let mut all = operand.map(str::to_owned).into_iter().chain(flagged.iter().cloned());
     ComposeFiles {
         first: all.next().unwrap_or_default(),

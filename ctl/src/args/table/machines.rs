@@ -390,7 +390,8 @@ Nodes that joined with it stay.",
 ];
 
 fn upgrade(words: &ParsedArguments) -> Result<Command, Failure> {
-    let (back, finish) = (words.switch("back"), words.switch("finish"));
+    let back = words.switch("back");
+    let finish = words.switch("finish");
     let binaries: Vec<String> = (0..2).filter_map(|index| words.operand(index)).map(str::to_owned).collect();
     if back && finish || (back || finish) && !binaries.is_empty() {
         return Err(Failure::error("`disco upgrade` takes BINARY, --back or --finish, not two of them"));
@@ -464,7 +465,8 @@ fn scope(words: &ParsedArguments) -> Result<AdminScope, Failure> {
         (Some(_), true, _) => Err(Failure::error("a certificate is either for `--deploy` or for `--read`")),
         (Some(project), false, allow) => {
             let project = ProjectName::parse(project).ok_or_else(|| Failure::error(format!("`{project}` is not a valid project name")))?;
-            let (allow, known) = (allow.unwrap_or_default(), Permission::ALL.map(Permission::as_str).join(", "));
+            let allow = allow.unwrap_or_default();
+            let known = Permission::ALL.map(Permission::as_str).join(", ");
             let unknown =
                 || Failure::error(format!("`--allow` cannot be `{allow}`")).hint(format!("choose from {known}, with commas between them"));
             Ok(AdminScope::Deploy(project, Permissions::parse(allow).ok_or_else(unknown)?))

@@ -263,7 +263,8 @@ Ctrl-D ends `disco`.",
 ];
 
 fn update(words: &ParsedArguments) -> Result<Command, Failure> {
-    let (name, all) = (words.operands.first().cloned(), words.switch("all"));
+    let name = words.operands.first().cloned();
+    let all = words.switch("all");
     if name.is_some() == all {
         return Err(Failure::error("`disco service update` needs the name of a service, or --all"));
     }
@@ -289,7 +290,9 @@ fn run(w: &ParsedArguments) -> Result<Command, Failure> {
         privileged: w.switch("privileged"),
         has_ports: w.switch("service-ports"),
     };
-    let (terminal, no_deps, yes) = (!w.switch("no-terminal"), w.switch("no-deps"), w.switch("yes"));
+    let terminal = !w.switch("no-terminal");
+    let no_deps = w.switch("no-deps");
+    let yes = w.switch("yes");
     Ok(Command::Run(RunArgs { service: w.required(0), command: w.rest(1), terminal, no_deps, yes, changes }))
 }
 

@@ -386,11 +386,13 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut started = Instant::now();
-        let (mut pause, mut has_asked_seeds) = (PAUSE_FIRST, false);
+        let mut pause = PAUSE_FIRST;
+        let mut has_asked_seeds = false;
         loop {
             let count = self.endpoints.len();
             let mut tried = Vec::with_capacity(count);
-            let (mut reached, mut remedy) = (false, ConnectionHint::Start);
+            let mut reached = false;
+            let mut remedy = ConnectionHint::Start;
             for turn in 0..count {
                 let index = (self.good + turn) % count;
                 let left = self.time_limits.answered.saturating_sub(started.elapsed()).max(PAUSE_FIRST);

@@ -248,7 +248,8 @@ impl Client {
             AdminScope::Deploy(project, rights) => (Some(project.name().to_owned()), rights.to_string()),
             AdminScope::Admin | AdminScope::Read => Default::default(),
         };
-        let (name, read) = (name.to_owned(), *scope == AdminScope::Read);
+        let name = name.to_owned();
+        let read = *scope == AdminScope::Read;
         let request = v1::IssueAdminRequest { csr, name, client: self.client, sequence: self.sequence, deploy, allow, read };
         self.call(|mut grpc| {
             let request = request.clone();

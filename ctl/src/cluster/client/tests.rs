@@ -213,7 +213,8 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
         /// A manager of an earlier release, whose certificate does not say that it is a manager.
         Older,
     }
-    let (unproven, unknown) = (Some("does not prove that it is a manager"), Some("is not one of the managers that this folder knows"));
+    let unproven = Some("does not prove that it is a manager");
+    let unknown = Some("is not one of the managers that this folder knows");
     // The server is node 1. An empty list of managers means that an earlier release wrote the folder.
     for (who, managers, refused) in [
         (Is::Manager, &[1, 2][..], None),
@@ -227,7 +228,8 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
         (Is::Older, &[], None),
         (Is::Older, &[2], unknown),
     ] {
-        let (own, server) = (new_key(), TlsTrust::new());
+        let own = new_key();
+        let server = TlsTrust::new();
         let certificate = authority.sign_node(NodeId(1), &public_key(&own).unwrap(), now_ms()).unwrap();
         server.install(&certificate, &own, authority.certificate()).unwrap();
         server.set_keyring((who == Is::Manager).then_some(&keyring)).unwrap();

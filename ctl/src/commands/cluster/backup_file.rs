@@ -129,7 +129,8 @@ async fn open(file: Vec<u8>, passphrase: Vec<u8>) -> Result<ClusterBackup, Box<d
 /// Describes the backup, for example: ``cluster `lab` with 2 services, 1 secret and 1 volume``
 pub(in crate::commands) fn summary(ClusterBackup { state, .. }: &ClusterBackup) -> String {
     let secrets = counted(state.secrets.iter().flatten().filter(|(name, _)| !name.is_reserved()).count(), "secret");
-    let (services, volumes) = (counted(state.services.len(), "service"), counted(state.volumes().count(), "volume"));
+    let services = counted(state.services.len(), "service");
+    let volumes = counted(state.volumes().count(), "volume");
     format!("cluster `{}` with {services}, {secrets} and {volumes}", plain(&state.name))
 }
 

@@ -12,7 +12,7 @@ use crate::script::hooks::Script;
 use crate::script::ops::Ops;
 use crate::script::rehearsal;
 use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::{Out, now_ms};
+use crate::terminal::out::Out;
 use crate::terminal::text::Paint;
 use proto::Spawner;
 
@@ -27,7 +27,8 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, consent: Con
 
 /// Runs client.js. If `loads` is true, also sends cluster.js to the cluster afterwards.
 pub(in crate::commands) async fn run_scripts(project: Project, loads: bool) -> Result<Project, Failure> {
-    let (context, yes) = (project.context.clone(), project.consent.yes);
+    let context = project.context.clone();
+    let yes = project.consent.yes;
     let ops = Ops::new(project, yes);
     let outcome = work(&context, &ops, loads).await;
     let project = ops.into_project();

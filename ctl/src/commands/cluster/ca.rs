@@ -91,7 +91,9 @@ fn trusts_two(session: &ClusterSession) -> Result<bool, Failure> {
 
 /// Starts one stage after the other until the change is complete. Returns the log index of the last step.
 async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progress, mut wait: Wait) -> Result<u64, Failure> {
-    let (mut began, mut told, mut index) = (Instant::now(), String::new(), 0);
+    let mut began = Instant::now();
+    let mut told = String::new();
+    let mut index = 0;
     let mut watch = StatusWatch::default();
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(WHAT))?;

@@ -74,7 +74,8 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, yes: bool) -
 
 /// Returns one message for each node that `disco destroy` cannot shut down.
 fn runs_on(project: &mut Project, status: Option<&v1::Status>) -> Result<Vec<String>, Failure> {
-    let (kind, mut left) = (project.kind()?, Vec::new());
+    let kind = project.kind()?;
+    let mut left = Vec::new();
     let may_run = |node: &&v1::Node| !["left", "lost"].contains(&node.state.as_str());
     for node in status.into_iter().flat_map(|status| &status.nodes).filter(may_run) {
         if !kind.ends(&project.context, node)? {

@@ -150,7 +150,8 @@ impl Diagnosis {
             let _ = writeln!(text, "node {}: discod {version} on Linux {kernel}", plain(name));
         }
         for finding in &self.findings {
-            let (label, (message, hint)) = (format!("{} {}:", severity(finding), finding.code), words(finding, secrets));
+            let label = format!("{} {}:", severity(finding), finding.code);
+            let (message, hint) = words(finding, secrets);
             let label = if finding.stops { paint.red(&label) } else { paint.yellow(&label) };
             let _ = writeln!(text, "\n{label} {}\n  {} {}", plain(&message), paint.green("hint:"), plain(&hint));
         }

@@ -46,7 +46,8 @@ pub async fn serve(listener: Async<TcpListener>, spawner: &Spawner, session: &Mu
     http.timer(SmolTimer).max_concurrent_streams(STREAMS_MAX).keep_alive_interval(SILENCE_MAX);
     let answer = |socket| {
         let has_asked = Arc::new(AtomicBool::new(false));
-        let (server, asked) = (server.clone(), has_asked.clone());
+        let server = server.clone();
+        let asked = has_asked.clone();
         let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
             asked.store(true, Relaxed);
             server.clone().call(request)

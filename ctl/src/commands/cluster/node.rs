@@ -75,7 +75,8 @@ async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Resu
 
 /// `disco node-id`.
 pub async fn id(global: &GlobalFlags, out: Out, spawner: &Spawner, wanted: Option<&str>) -> Result<Exit, Failure> {
-    let (what, mut global) = ("cannot ask for the node's id", global.clone());
+    let what = "cannot ask for the node's id";
+    let mut global = global.clone();
     if wanted.is_none() && global.socket.is_none() {
         if !Path::new(DATA_DIR).exists() {
             return Err(

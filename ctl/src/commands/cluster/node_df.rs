@@ -25,7 +25,9 @@ struct Item {
 }
 
 pub(in crate::commands) async fn show(mut session: ClusterSession, status: &v1::Status, nodes: &[v1::Node]) -> Result<Exit, Failure> {
-    let (mut table, mut list, mut silent) = (Table::new(&["NODE", "KIND", "NAME", "SIZE", "FILES", "TO FREE IT"]), Vec::new(), Vec::new());
+    let mut table = Table::new(&["NODE", "KIND", "NAME", "SIZE", "FILES", "TO FREE IT"]);
+    let mut list = Vec::new();
+    let mut silent = Vec::new();
     for node in nodes {
         let reply = if node.state == "lost" { None } else { session.client.disk_use(&node.id).await.ok() };
         let Some(reply) = reply.filter(|reply| reply.disk > 0) else {

@@ -43,7 +43,8 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
     // Hold the folder's lock, so that neither a bootstrap (which starts instances) nor a second recovery can run at the same time.
     let _lock = if session.context.socket.is_none() { Some(session.context.lock()?) } else { None };
     let (mut clients, asked) = clients(&session, spawner)?;
-    let (mut found, mut silent) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut silent = Vec::new();
     for (place, client) in clients.iter_mut().enumerate() {
         match client.recover(Vec::new()).await {
             Ok(reply) => found.push((place, reply)),

@@ -106,7 +106,8 @@ async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<()
 /// Removes from `wanted` what the bucket cannot give.
 async fn send_stored(project: &mut Project, backup: &RestoreSource, wanted: &mut Vec<(&str, Digest)>) -> Result<(), Failure> {
     let Some(stored) = &backup.images else { return Ok(()) };
-    let (out, client) = (project.out, project.cluster_client()?);
+    let out = project.out;
+    let client = project.cluster_client()?;
     let there = client.status(false).await.map_err(|e| e.failure(CANNOT))?.images;
     let mut there: BTreeMap<String, String> = there.into_iter().map(|image| (image.name, image.digest)).collect();
     for (name, digest) in std::mem::take(wanted) {
@@ -129,7 +130,8 @@ async fn send_local(project: &mut Project) -> Result<(), Failure> {
     if !Modules::are_there(&project.context) {
         return Ok(());
     }
-    let (own, mut modules) = (modules::project(&project.context)?, Modules::collect(&project.context)?);
+    let own = modules::project(&project.context)?;
+    let mut modules = Modules::collect(&project.context)?;
     load::send_local(project, &own, &mut modules).await.map(drop)
 }
 

@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn a_request_that_takes_longer_than_a_redraw_is_not_repeated() {
-        let (out, visitors) = (Out { json: false, paint: Paint::off() }, Visitors::default());
+        let out = Out { json: false, paint: Paint::off() };
+        let visitors = Visitors::default();
         let shown = StatusScreen { out, terminal: true, last: None, public: PublicSection::default(), visitors: &visitors };
         let mut looks = 0;
         // This future is ready at its second poll. If `until` dropped this future after the first poll, there would be no answer.

@@ -40,7 +40,8 @@ pub(in crate::commands) async fn run(mut session: ClusterSession, ids: Vec<Strin
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was replaced"));
     }
-    let (nodes, mut reply) = (status.desired_nodes, v1::WriteReply::default());
+    let nodes = status.desired_nodes;
+    let mut reply = v1::WriteReply::default();
     for (done, (id, node)) in old.iter().enumerate() {
         let before = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
         node_count::set(&mut session.client, nodes + 1)
@@ -99,7 +100,8 @@ fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(
 
 /// `before`: the status from before the cluster was asked for one more node.
 async fn replace(session: &mut ClusterSession, before: &v1::Status, old: &v1::Node) -> Result<v1::WriteReply, Failure> {
-    let (progress, nodes) = (Progress::new(session.out), before.desired_nodes);
+    let progress = Progress::new(session.out);
+    let nodes = before.desired_nodes;
     let mut status = until_ready(session, nodes + 1).await?;
     let is_new = |node: &&v1::Node| node.state == "ready" && before.nodes.iter().all(|known| known.id != node.id);
     let new = status.nodes.iter().find(is_new).ok_or_else(|| Failure::negative("the cluster has launched no machine"))?.clone();

@@ -53,7 +53,8 @@ async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit,
 fn more_than_wanted(status: &v1::Status) -> Option<String> {
     let has_machine = |node: &v1::Node| status.instances.iter().any(|i| i.node == node.id);
     let by_hand: Vec<&str> = status.nodes.iter().filter(|node| !has_machine(node)).map(|node| node.name.as_str()).collect();
-    let (present, wanted) = (status.nodes.len(), status.desired_nodes as usize);
+    let present = status.nodes.len();
+    let wanted = status.desired_nodes as usize;
     (present > wanted && !by_hand.is_empty()).then(|| {
         format!(
             "{present} nodes are in the cluster, because a person started {}; remove such a node with `disco node rm`",

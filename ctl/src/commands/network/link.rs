@@ -43,13 +43,16 @@ async fn list(session: &mut ClusterSession) -> Result<Exit, Failure> {
 }
 
 async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<Exit, Failure> {
-    let (project, usage) = (session.project()?, usage(session).await?);
-    let (service, target) = (session.service_name(service).await?, project.full_name(name));
+    let project = session.project()?;
+    let usage = usage(session).await?;
+    let service = session.service_name(service).await?;
+    let target = project.full_name(name);
     let status = session.client.status(true).await;
     let found = find(status.as_ref().map_or(&[], |status| &status.services), &usage, &service, name, &target);
     if found.is_empty() {
         status.map_err(|error| error.failure("cannot ask for the services"))?;
-        let (service, target) = (plain(&service), plain(&target));
+        let service = plain(&service);
+        let target = plain(&target);
         let failure = Failure::negative(format!("no running task of `{service}` has a link to `{target}`"));
         return Err(failure.hint(format!("declare it in cluster.js with `links: [\"{target}\"]`, and look at `disco status`")));
     }
@@ -83,7 +86,9 @@ fn find<'a>(
         let unused = |node: &v1::NodeUsage| {
             let (called, network) = declared(&target).filter(|(_, network)| network.memberships.iter().any(is_common))?;
             caller?.0.tasks.iter().find(|task| node.answered && task.node == node.node && task.wanted && !task.ip.is_empty())?;
-            let (service, target, ports) = (service.clone(), target.clone(), network.listening.clone());
+            let service = service.clone();
+            let target = target.clone();
+            let ports = network.listening.clone();
             Some(v1::LinkUsage { service, target, tasks: called.running + called.asleep, ports, ..Default::default() })
         };
         let listed = |node: &v1::NodeUsage| node.links.iter().find(|link| link.service == service && link.target == target).cloned();
@@ -96,7 +101,8 @@ fn find<'a>(
 }
 
 async fn change(session: &mut ClusterSession, service: &str, mut links: Vec<v1::LinkChange>, wait: bool) -> Result<Exit, Failure> {
-    let (service, progress) = (session.service_name(service).await?, Progress::new(session.out));
+    let service = session.service_name(service).await?;
+    let progress = Progress::new(session.out);
     for link in links.iter_mut().filter(|link| !link.target.is_empty()) {
         link.target = session.service_name(&link.target).await?;
     }

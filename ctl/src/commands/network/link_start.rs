@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 pub async fn run(session: &mut ClusterSession, name: &str, image: &str, links: &[v1::LinkChange], wait: bool) -> Result<Exit, Failure> {
-    let (project, what) = (session.project()?, format!("cannot start `{}`", plain(name)));
+    let project = session.project()?;
+    let what = format!("cannot start `{}`", plain(name));
     let refused = |why: String| Failure::negative(what.as_str()).because(plain(&why));
     let status = session.client.status(false).await.map_err(|error| error.failure(what.as_str()))?;
     let service = |name: &str| status.services.iter().find(|service| service.name == project.full_name(name));
@@ -23,7 +24,8 @@ pub async fn run(session: &mut ClusterSession, name: &str, image: &str, links: &
         return Err(refused("a service has this name".into()).hint("`disco link -t LINK SERVICE` adds a link to it"));
     }
     let containers = docker::containers(&mut session.client, &status).await?;
-    let (mut spec, mut outside) = (json!({ "image": image }), BTreeMap::<String, Value>::new());
+    let mut spec = json!({ "image": image });
+    let mut outside = BTreeMap::<String, Value>::new();
     for link in links {
         let meant = project.short_name(&session.service_name(&link.target).await?).to_string();
         let mut target = if service(&meant).is_some() { meant } else { link.target.clone() };

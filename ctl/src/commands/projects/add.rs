@@ -74,7 +74,8 @@ pub fn init(global: &GlobalFlags, out: Out, provider: &str, given: &ComposeFiles
 
 fn reading(context: &Context, given: &ComposeFiles) -> Result<ReadOptions, Failure> {
     let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
-    let (merge, env_files) = (given.merge.as_deref().map(paths).transpose()?, paths(&given.env_files)?);
+    let merge = given.merge.as_deref().map(paths).transpose()?;
+    let env_files = paths(&given.env_files)?;
     Ok(ReadOptions { name: Naming::New, merge, env_files, traefik: true, at_localhost: given.at_localhost, ..ReadOptions::default() })
 }
 

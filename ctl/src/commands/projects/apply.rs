@@ -61,7 +61,8 @@ pub fn loses_data(change: &v1::PlannedChange) -> bool {
 }
 
 pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner: ApplyStyle, yes: bool) -> Result<Applied, Failure> {
-    let (project, ApplyStyle { asks, retries, waits: wait, overwrites: overwrite, is_step }) = (session.project()?, manner);
+    let project = session.project()?;
+    let ApplyStyle { asks, retries, waits: wait, overwrites: overwrite, is_step } = manner;
     if !is_step {
         modules.warn(session.out);
     }

@@ -31,7 +31,8 @@ pub fn of(context: &Context) -> Vec<ProjectName> {
 }
 
 pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, projects: &[ProjectName], yes: bool) -> Result<Exit, Failure> {
-    let (machine, folder) = (Machine::of_user()?, Context::new(global)?.folder);
+    let machine = Machine::of_user()?;
+    let folder = Context::new(global)?.folder;
     let _lock = machine.lock()?;
     let home = GlobalFlags { dir: Some(machine.folder.clone()), compose: Default::default(), project: None, ..global.clone() };
     let is_other = |name: &str| projects.iter().all(|project| project.name() != name);
@@ -55,7 +56,8 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, projects: &[
 
 /// `external`: the volumes that other folders may want, even if none uses them now.
 async fn remove(mut session: ClusterSession, projects: &[ProjectName], external: &BTreeSet<String>, yes: bool) -> Result<(), Failure> {
-    let (out, names) = (session.out, projects.iter().map(|project| format!("`{project}`")).collect::<Vec<_>>().join(" and "));
+    let out = session.out;
+    let names = projects.iter().map(|project| format!("`{project}`")).collect::<Vec<_>>().join(" and ");
     let what = format!("cannot destroy project {names}");
     let mut status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let is_own = |name: &String| !name.starts_with('/') && projects.iter().any(|project| project.owns(name));

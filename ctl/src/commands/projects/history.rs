@@ -41,7 +41,8 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
         let changes =
             version.previous.filter(is_gone).map_or_else(|| changes(version), |gone| format!("(version {gone} is no longer kept)"));
         let commit = format!("{:.12} {:.50}", version.commit.as_deref().unwrap_or("-"), version.subject.as_deref().unwrap_or_default());
-        let (number, state) = (version.number.to_string(), version.state.replace('_', " "));
+        let number = version.number.to_string();
+        let state = version.state.replace('_', " ");
         let state = if version.failure.is_some() && version.state != "failed" { format!("{state}, failed") } else { state };
         let by = version.author.as_deref().unwrap_or("-");
         table.row(&[&[&*number, &*applied, by, &*state], &[commit.trim_end()][..commits], &[&*changes]].concat());

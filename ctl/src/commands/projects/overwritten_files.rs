@@ -58,7 +58,8 @@ pub async fn settle(
     let index = version::send(&mut session.client, project, modules, planned).await.map_err(|e| e.failure("cannot replace the files"))?;
     let status = rollout::until_loaded(&mut session.client, project, index).await?;
     let changed = status.services.into_iter().filter(|service| project.owns(&service.name) && service.roll == "going");
-    let (names, progress) = (changed.map(|service| service.name).collect::<Vec<_>>(), Progress::new(session.out));
+    let names = changed.map(|service| service.name).collect::<Vec<_>>();
+    let progress = Progress::new(session.out);
     let status = rollout::until_applied(&mut session.client, Some((project, index)), &names, |words| progress.line(words)).await?;
     if kept.is_empty() { Ok(status) } else { Err(refusal) }
 }

@@ -33,7 +33,8 @@ pub async fn before_or_after(global: &GlobalFlags, out: Out, spawner: &Spawner) 
 }
 
 async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
-    let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
+    let project = session.project()?;
+    let mut modules = Modules::collect(&session.context)?;
     modules.warn(session.out);
     let mut reply = ask_for_all(&mut session.client, &project, &modules).await?;
     if !reply.local_files.is_empty() {

@@ -44,7 +44,8 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     };
     if !project.is_first() {
         for volume in status.volumes.iter().filter(|volume| volume.disk.is_some() && project.owns(&volume.name)) {
-            let (name, disk) = (&volume.name, volumes::place_of(volume, &status));
+            let name = &volume.name;
+            let disk = volumes::place_of(volume, &status);
             session.out.say(format!("volume {name} stays on {disk}, which costs money; `disco volume rm {name}` puts it into the trash"));
         }
         let question = format!("Remove project `{project}` ({})?", screen::contents(&status, &project));

@@ -68,7 +68,8 @@ async fn set_all(session: ClusterSession, path: &str, wait: bool) -> Result<Exit
 
 /// Sends a change of these secrets, and waits until the services that use them run with the new values.
 async fn change(mut session: ClusterSession, change: Change, names: &[String], wait: bool) -> Result<Exit, Failure> {
-    let (project, listed) = (session.project()?, names.join(", "));
+    let project = session.project()?;
+    let listed = names.join(", ");
     let (what, done) = if names.len() == 1 { ("secret", "is set") } else { ("secrets", "are set") };
     let cannot = |error: CallError| error.failure(format!("cannot set {what} `{listed}`"));
     let before = session.client.status(false).await.map_err(cannot)?;

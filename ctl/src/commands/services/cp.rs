@@ -74,7 +74,8 @@ pub async fn into_task(session: ClusterSession, file: &Path, task: &str, path: &
 async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (CopyOperand, CopyOperand)) -> Result<Exit, Failure> {
     let cannot = format!("cannot copy `{from}` to `{to}`");
     let start = |task: String, command: Vec<String>| Input::Start(v1::ExecStart { task, command, ..Default::default() });
-    let (meter, label) = (ProgressBar::default(), format!("copying {from}"));
+    let meter = ProgressBar::default();
+    let label = format!("copying {from}");
     let failed = |error: ProgramError| Failure::negative(cannot.as_str()).because(error);
     match places {
         (CopyOperand::Here(file), CopyOperand::Beside { task, path }) => {

@@ -55,7 +55,9 @@ fn of_task<'a>(status: &'a v1::Status, service: &'a v1::Service, task: &'a v1::T
     let undeclared = listening.filter(|port| service.ports.iter().all(|declared| declared.port != **port));
     ports.extend(undeclared.map(|port| v1::ContainerPort { port: *port, published: None, protocol: "tcp".into() }));
     let state = node.map(|node| &node.state).filter(|state| *state == "lost").unwrap_or(&task.state).clone();
-    let (name, image, ip) = (task.id.clone(), service.image_name.clone(), task.ip.clone());
+    let name = task.id.clone();
+    let image = service.image_name.clone();
+    let ip = task.ip.clone();
     let what = v1::DockerContainer { name, id: String::new(), image, state, ip, ports };
     Row { what, node: node.map_or(&task.node, |node| &node.name), services: vec![service] }
 }
@@ -95,7 +97,8 @@ fn table(rows: &[Row], status: &v1::Status) -> Table {
     for row in rows {
         let links = [("to", row.links_to()), ("from", row.linked_from(status))].into_iter().filter(|(_, names)| !names.is_empty());
         let links = Vec::from_iter(links.map(|(way, names)| format!("{way} {}", Vec::from_iter(names).join(", ")))).join("; ");
-        let (id, ports) = (String::from_iter(row.what.id.chars().take(12)), Vec::from_iter(row.what.ports.iter().map(port)).join(", "));
+        let id = String::from_iter(row.what.id.chars().take(12));
+        let ports = Vec::from_iter(row.what.ports.iter().map(port)).join(", ");
         let cells = [row.what.name.as_str(), row.node, &id, &row.what.state, &ports, &links].map(plain);
         table.row(&cells.each_ref().map(|cell| if cell.is_empty() { "-" } else { cell.as_str() }));
     }

@@ -359,7 +359,8 @@ mod tests {
     #[test]
     fn requests_are_skipped_by_node_because_a_node_counts_those_of_all_tasks() {
         let request = v1::VisitorRequest { method: "GET".into(), path: "/a".into(), status: 200, took_ms: 12, ..Default::default() };
-        let (address, host) = (Some("::1".into()), Some("a.org".into()));
+        let address = Some("::1".into());
+        let host = Some("a.org".into());
         assert_eq!(request_text(&v1::VisitorRequest { address, host, bytes: Some(5), ..request.clone() }), "GET /a 200 12ms 5B a.org ::1");
         assert_eq!(request_text(&v1::VisitorRequest { status: 0, ..request.clone() }), "GET /a left 12ms - - -");
         let line = |task: &str, end| v1::LogLine { request: Some(request.clone()), ..line(task, end) };

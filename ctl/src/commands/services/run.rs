@@ -67,7 +67,9 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: RunArg
 /// Starts what the service depends on, sends what it needs, and returns it as the folder declares it now. `None`: the cluster's own
 /// declaration counts, as for a service of cluster.js without flags.
 async fn declared(session: &mut ClusterSession, service: &str, wish: &RunArgs) -> Result<Option<v1::RunTask>, Failure> {
-    let (project, out, has_flags) = (session.project()?, session.out, wish.changes != Default::default());
+    let project = session.project()?;
+    let out = session.out;
+    let has_flags = wish.changes != Default::default();
     let name = project.short_name(service).into_owned();
     let is_own = project.owns(service) && session.is_about_folder();
     let has_stacks = || {
@@ -130,7 +132,8 @@ fn change(spec: &mut ServiceSpec, RunArgs { changes, .. }: &RunArgs, mut values:
             (container.entrypoint, spec.command, spec.command_secrets) = (Some(crate::compose::words(entrypoint)), Vec::new(), None);
         }
     }
-    let (run, mut renamed) = (hex::encode(disco_pki::random_bytes::<8>()), BTreeMap::new());
+    let run = hex::encode(disco_pki::random_bytes::<8>());
+    let mut renamed = BTreeMap::new();
     let files = spec.container.iter_mut().flat_map(|container| container.files.values_mut());
     let files = files.filter_map(|content| if let TextOrSecret::Secret(name) = content { Some(name) } else { None });
     let others =
@@ -146,7 +149,8 @@ fn change(spec: &mut ServiceSpec, RunArgs { changes, .. }: &RunArgs, mut values:
 }
 
 async fn until_started(session: &mut ClusterSession, name: &str, cannot: &str) -> Result<(), Failure> {
-    let (progress, mut told) = (Progress::new(session.out), String::new());
+    let progress = Progress::new(session.out);
+    let mut told = String::new();
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     loop {

@@ -122,8 +122,8 @@ async fn change(
     };
     let status = match wait {
         true => {
-            let (status, mut names) =
-                (session.client.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?, vec![name]);
+            let status = session.client.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;
+            let mut names = vec![name];
             names.extend(rollout::restarted_with(&status, &names));
             Some(rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?)
         }

@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 
 /// `services` are the full names of the services to update. Each of them has an image.
 pub async fn run(mut session: ClusterSession, services: Vec<String>, wait: bool) -> Result<Exit, Failure> {
-    let (mut updated, mut document) = (Vec::new(), Vec::new());
+    let mut updated = Vec::new();
+    let mut document = Vec::new();
     for name in services {
         let cannot = format!("cannot update service `{name}`");
         let newest = session.client.newest_image(&name).await.map_err(|e| e.failure(cannot.as_str()))?;

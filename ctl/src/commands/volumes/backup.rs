@@ -44,7 +44,9 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
     }
     let op = Op::VolumeCopy(v1::VolumeCopy { name: full.clone(), node });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
-    let (mut watch, progress, mut told) = (StatusWatch::default(), Progress::new(session.out), false);
+    let mut watch = StatusWatch::default();
+    let progress = Progress::new(session.out);
+    let mut told = false;
     let mut waits_for = None;
     let meter = ProgressBar::default();
     loop {
@@ -191,7 +193,8 @@ pub async fn restore(
     progress.line(format!("{} gets the backup of {} from {}", node.name, volume.name, keeper_of(copies, status)));
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
-    let (repository, newest_number) = (copies.repository, copies.repository.max(volume.number));
+    let repository = copies.repository;
+    let newest_number = copies.repository.max(volume.number);
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
         let arriving = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
@@ -217,7 +220,8 @@ pub async fn restore(
                     format!("the file {list} on {} lists them, beside the folder that `disco volume inspect {name}` shows", node.name);
                 return Err(Failure::negative(format!("volume {name} has only a part of the backup")).because(why).hint(hint));
             }
-            let (old, which) = (age(now_ms(), taken.at_ms), taken.describe());
+            let old = age(now_ms(), taken.at_ms);
+            let which = taken.describe();
             drop(meter);
             return session.changed(&reply, format!("volume {name} is on {} now, with data that is {old} old ({which})", node.name));
         }

@@ -54,8 +54,10 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
         v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into(), ..Default::default() };
     let (pieces, sent) = async_channel::bounded(AHEAD);
     let mut replies = session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
-    let (meter, done) = (ProgressBar::default(), Arc::new(AtomicU64::new(0)));
-    let (mut packer, mut packing) = (Some((packer, pieces)), None);
+    let meter = ProgressBar::default();
+    let done = Arc::new(AtomicU64::new(0));
+    let mut packer = Some((packer, pieces));
+    let mut packing = None;
     let data = loop {
         let reply = async { Some(replies.message().await) };
         let look = async {

@@ -333,7 +333,8 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
     let what = format!("cannot move volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let volume = find(&status.volumes, &session.project()?, name).ok_or_else(|| unknown(&status, name))?;
-    let (name, to) = (&volume.name, backup::node_named(&status, to)?);
+    let name = &volume.name;
+    let to = backup::node_named(&status, to)?;
     let question = format!("Move {} to {}? Its services stop until the data is there.", screen::sentence(volume, &status), to.name);
     if to.id != volume.node && to.id != volume.moves_to && !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was moved"));
@@ -351,7 +352,9 @@ pub(in crate::commands) async fn move_to(
     let what = format!("cannot move volume `{}`", session.project()?.short_name(name));
     let op = write_request::Op::VolumeMove(v1::VolumeMove { name: name.into(), node: to.id.clone() });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
-    let (mut watch, progress, mut told) = (StatusWatch::default(), Progress::new(session.out), String::new());
+    let mut watch = StatusWatch::default();
+    let progress = Progress::new(session.out);
+    let mut told = String::new();
     let meter = ProgressBar::default().unless(session.out.json);
     loop {
         let status = watch.next(&mut session.client).await;

@@ -122,7 +122,8 @@ pub fn device_rules(service: &mut Service) -> Result<(), String> {
     };
     let [mut mounts, mut devices] =
         ["volumes", "devices"].map(|option| service.options.get(option).and_then(Json::as_array).cloned().unwrap_or_default());
-    let (name, more) = (service.name, mounts.iter().filter_map(as_device).collect::<Vec<_>>());
+    let name = service.name;
+    let more = mounts.iter().filter_map(as_device).collect::<Vec<_>>();
     if more.is_empty() {
         return Err(node.place.error(format!("`device_cgroup_rules` of `{name}` is not supported: name the devices with `devices`")));
     }

@@ -41,7 +41,8 @@ fn limit(name: &str, node: &Node) -> Result<Json, String> {
     };
     let (soft, hard) = match &node.value {
         Value::Map(both) => {
-            let (soft, hard) = (both.get("soft"), both.get("hard"));
+            let soft = both.get("soft");
+            let hard = both.get("hard");
             (one(soft.or(hard).unwrap_or(node))?, one(hard.or(soft).unwrap_or(node))?)
         }
         _ => (one(node)?, one(node)?),
@@ -56,7 +57,8 @@ fn limit(name: &str, node: &Node) -> Result<Json, String> {
 fn security(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("security_opt") else { return Ok(()) };
     for (place, text) in node.texts()? {
-        let (option, name) = (&text.text, service.name);
+        let option = &text.text;
+        let name = service.name;
         match option.split_once([':', '=']).unwrap_or((option, "true")) {
             ("no-new-privileges", "true" | "True" | "1") => service.set("no_new_privileges", true),
             ("seccomp", "unconfined") => service.set("seccomp", false),

@@ -109,7 +109,9 @@ fn resources(service: &mut Service, node: &Node) -> Result<(), String> {
 }
 
 fn restart_policy(service: &mut Service, node: &Node) -> Result<(), String> {
-    let (mut policy, mut max, mut delay) = ("always", None, None);
+    let mut policy = "always";
+    let mut max = None;
+    let mut delay = None;
     for (field, value) in node.fields(&["condition", "delay", "max_attempts", "window"])?.into_iter().filter(|(_, value)| !value.is_null())
     {
         match field {

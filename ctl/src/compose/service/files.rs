@@ -20,7 +20,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 
 /// Returns the path in the container and the content of a secret or configuration.
 fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json), String> {
-    let (mut source, mut target, mut rights) = (String::new(), None, Options::new());
+    let mut source = String::new();
+    let mut target = None;
+    let mut rights = Options::new();
     match &item.value {
         Value::Text(text) => source.clone_from(&text.text),
         _ => {

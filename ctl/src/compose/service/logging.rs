@@ -6,7 +6,9 @@ use serde_json::json;
 
 pub fn read(service: &mut Service) {
     let Some(node) = service.get("logging").filter(|node| !is_empty(node)) else { return };
-    let (notes, name, place) = (service.shared.notes, service.name, service.place_of("logging"));
+    let notes = service.shared.notes;
+    let name = service.name;
+    let place = service.place_of("logging");
     if node.field("driver").is_none_or(|driver| driver.string().as_deref() != Ok("syslog")) {
         return notes.warn(place, format!("`logging` of `{name}` has no effect: `disco logs` keeps the last 4 MiB of each task"));
     }

@@ -41,7 +41,8 @@ enum Named {
 }
 
 pub fn read(service: &mut Service) -> Result<(), String> {
-    let (mut volumes, mut tmpfs) = (Vec::new(), Vec::new());
+    let mut volumes = Vec::new();
+    let mut tmpfs = Vec::new();
     let mut mounts = Vec::new();
     for item in service.get("volumes").map_or(Ok(&[][..]), Node::items)? {
         mounts.push((
@@ -230,7 +231,9 @@ fn volume(service: &Service, name: &str, place: &FilePosition) -> Result<Named, 
     if node.is_null() {
         return Ok(Named::Volume(own, false));
     }
-    let (mut options, mut is_external, mut named) = (Options::new(), false, None);
+    let mut options = Options::new();
+    let mut is_external = false;
+    let mut named = None;
     for (field, value) in node.fields(&["name", "external", "driver", "driver_opts", "labels"])? {
         match field {
             _ if value.is_null() => {}

@@ -64,7 +64,8 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
 
 /// The service that `service:NAME` or `container:NAME` stands for.
 fn named<'a>(service: &Service<'a>, node: &Node) -> Result<&'a Entry, String> {
-    let (mode, stack) = (node.string()?, service.shared.stack);
+    let mode = node.string()?;
+    let stack = service.shared.stack;
     service.spend(service.all().iter().map(|other| other.name.len()).sum())?;
     let container = |other: &Entry| {
         other.value.field("container_name").and_then(|name| name.string().ok()).unwrap_or_else(|| format!("{stack}-{}-1", other.name))
@@ -106,7 +107,8 @@ fn join(service: &mut Service) -> Result<(), String> {
 
 /// The names of the service in a network that it joins with these options.
 fn names(service: &Service, place: &FilePosition, options: &[Entry]) -> Result<Vec<String>, String> {
-    let (notes, mut names) = (service.shared.notes, vec![service.name.to_owned()]);
+    let notes = service.shared.notes;
+    let mut names = vec![service.name.to_owned()];
     for field in ["container_name", "hostname"] {
         names.extend(service.get(field).map(Node::string).transpose()?);
     }
@@ -142,7 +144,10 @@ fn network(service: &Service, name: &str, place: &FilePosition) -> Result<Networ
         let why = format!("`{option}` of the network `{name}` has no effect");
         service.shared.notes.warn_once(&why, place, &why);
     };
-    let (mut is_external, mut named, mut is_internal, mut mtu) = (false, None, false, None);
+    let mut is_external = false;
+    let mut named = None;
+    let mut is_internal = false;
+    let mut mtu = None;
     for Entry { name: option, place, value } in options {
         match option.as_str() {
             _ if is_empty(value) => {}

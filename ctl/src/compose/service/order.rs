@@ -39,11 +39,14 @@ fn after(service: &mut Service) -> Result<Vec<String>, String> {
     };
     let is_kept =
         |name: &str| !service.shared.left_out.contains(name) && !service.all().iter().any(|other| other.name == name && is_off(other));
-    let (mut after, mut with) = (Options::new(), Vec::new());
+    let mut after = Options::new();
+    let mut with = Vec::new();
     let mut add = |name: &str, condition: &str| after.insert(full_name(service.shared.stack, name), json!(condition));
     if let Value::Map(entries) = &node.value {
         for Entry { name, place, value } in entries.0.iter().filter(|entry| is_kept(&entry.name)) {
-            let (mut condition, mut required, mut restarts) = ("started", true, false);
+            let mut condition = "started";
+            let mut required = true;
+            let mut restarts = false;
             for (field, value) in if value.is_null() { Vec::new() } else { value.fields(&["condition", "required", "restart"])? } {
                 match field {
                     "condition" => condition = self::condition(value)?,

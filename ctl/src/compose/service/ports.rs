@@ -43,7 +43,8 @@ struct Port {
 
 pub fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.network_field("ports") else { return Ok(()) };
-    let (mut ports, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut ports = Vec::new();
+    let mut seen = BTreeSet::new();
     let mut is_confined = false;
     for item in node.items()? {
         let entry = published(item)?;
@@ -56,13 +57,15 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
         let is_local = service.shared.at_localhost && entry.outside.is_some() && !service.is_on_host();
         if is_local && at.is_none() && entry.address.is_some() {
-            let (port, name) = (entry.inside.start(), service.name);
+            let port = entry.inside.start();
+            let name = service.name;
             let why = format!("port {port} of `{name}` is open at localhost only, because its import has `ports: \"localhost\"`");
             service.shared.notes.warn(entry.place, why);
         }
         is_confined |= at.is_some_and(|at| at.is_loopback());
         let at = at.or(is_local.then_some(Ipv4Addr::LOCALHOST.into()));
-        let (inside, outside) = (entry.inside.clone(), entry.outside.clone());
+        let inside = entry.inside.clone();
+        let outside = entry.outside.clone();
         // For one port, Docker takes a free one of the range. We take the first.
         if inside.len() > 1 && outside.as_ref().is_some_and(|outside| outside.len() != inside.len()) {
             return Err(entry.place.error("both ranges of ports must have the same length"));
@@ -92,7 +95,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 
 /// Warns of what the entry does not get. Returns false if that is everything.
 fn is_kept(service: &Service, entry: &Published, at: Option<IpAddr>) -> bool {
-    let (name, port, warn) = (service.name, entry.inside.start(), |why: String| service.shared.notes.warn(entry.place, why));
+    let name = service.name;
+    let port = entry.inside.start();
+    let warn = |why: String| service.shared.notes.warn(entry.place, why);
     if service.is_on_host() && (at.is_some() || entry.outside.as_ref().is_some_and(|outside| *outside != entry.inside)) {
         warn(format!("`ports` of `{name}` has no effect: in the node's network, its own ports are the node's"));
         return false;
@@ -177,6 +182,7 @@ fn is_udp(place: &FilePosition, protocol: &str) -> Result<bool, String> {
 
 fn range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last): (u16, u16) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
+    let first: u16 = first.trim().parse().ok()?;
+    let last: u16 = last.trim().parse().ok()?;
     (first > 0 && first <= last).then_some(first..=last)
 }

@@ -15,7 +15,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         read_files(service, files, &pairs, &mut environment)?;
     }
     for pair in pairs {
-        let (secrets, name) = (service.shared.secrets, &pair.name);
+        let secrets = service.shared.secrets;
+        let name = &pair.name;
         let value = match pair.value {
             Some(text) => Some(secrets.value(&text, service.name, name)),
             // An entry without a value takes its value from the variables that `disco` knows. If there is no variable of that name, the
@@ -73,7 +74,8 @@ fn read_command(service: &mut Service) -> Result<(), String> {
         }
         Ok::<_, String>(Some((&node.place, words)))
     };
-    let (mut entrypoint, mut command) = (words("entrypoint")?, words("command")?);
+    let mut entrypoint = words("entrypoint")?;
+    let mut command = words("command")?;
     if let (None, Some((place, words))) = (&entrypoint, &command)
         && words.is_empty()
     {
@@ -143,7 +145,9 @@ fn read_files(service: &Service, node: &Node, own: &[Pair], environment: &mut Op
         _ => std::slice::from_ref(node),
     };
     for item in items {
-        let (mut path, mut required, mut raw) = (None, true, false);
+        let mut path = None;
+        let mut required = true;
+        let mut raw = false;
         if let Value::Text(text) = &item.value {
             path = Some(text.text.clone());
         } else {

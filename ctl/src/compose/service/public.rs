@@ -7,7 +7,9 @@ use serde_json::{Value as Json, json};
 /// Call this after `ports` has been read.
 pub fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("labels") else { return Ok(()) };
-    let (labels, name, notes) = (node.pairs(&['='])?, service.name, service.shared.notes);
+    let labels = node.pairs(&['='])?;
+    let name = service.name;
+    let notes = service.shared.notes;
     let place = service.place_of("labels");
     if service.shared.traefik.runs || !labels.iter().any(|label| label.name.starts_with("traefik.") && label.name.contains(".routers.")) {
         return Ok(());

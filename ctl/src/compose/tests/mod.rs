@@ -123,7 +123,8 @@ impl<'a> Case<'a> {
 
 #[test]
 fn each_form_of_a_compose_file_becomes_what_the_tables_say() {
-    let (mut count, mut wrong) = (0, String::new());
+    let mut count = 0;
+    let mut wrong = String::new();
     for (table, text) in TABLES {
         for text in text.split("\n\n").filter(|text| !text.trim().is_empty()) {
             let case = Case::new(text.trim_matches('\n'));

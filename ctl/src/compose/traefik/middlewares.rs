@@ -59,7 +59,8 @@ impl Middlewares {
         for label in kept.iter().chain(left_out).filter_map(|service| service.value.field("labels")?.pairs(&['=']).ok()).flatten() {
             let key = label.name.to_ascii_lowercase();
             let Some((name, key)) = key.strip_prefix("traefik.http.middlewares.").and_then(|rest| rest.split_once('.')) else { continue };
-            let (known, value) = (all.defined.entry(name.into()).or_insert(Some(Settings::new())), label.value.unwrap_or_default());
+            let known = all.defined.entry(name.into()).or_insert(Some(Settings::new()));
+            let value = label.value.unwrap_or_default();
             if let Some(lines) = logins(&value.text).filter(|_| key == "basicauth.users") {
                 all.passwords.insert(value.text.clone(), secrets.keep(&format!("{name}-users"), name, lines));
             }
@@ -101,7 +102,8 @@ impl Middlewares {
     }
 
     fn translate(&self, key: &str, value: &Text, settings: &Settings, effects: &mut Effects) -> Option<()> {
-        let (text, options) = (value.text.as_str(), &mut effects.options);
+        let text = value.text.as_str();
+        let options = &mut effects.options;
         let other = |key: &str| settings.get(key).map(|value| value.text.as_str());
         match key.split_once('.').unwrap_or((key, "")) {
             ("redirectscheme", _) => effects.needs_https = true,

@@ -88,7 +88,8 @@ impl Traefik {
 
     /// The entries of `routes`. Each has one name, and a `port` or a `redirect`.
     pub fn routes(&self, service: &LabelledService) -> Result<Vec<Json>, String> {
-        let (labels, warn) = (by_name(service.labels), service.warn);
+        let labels = by_name(service.labels);
+        let warn = service.warn;
         if !value(&labels, "traefik.enable").map_or(!self.needs_enable, is_true) {
             return Ok(Vec::new());
         }

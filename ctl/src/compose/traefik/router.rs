@@ -43,7 +43,8 @@ impl<'a> Router<'a> {
         let options = named(labels, &format!("traefik.http.routers.{name}."));
         let entry_points = option("entrypoints").unwrap_or_default().to_ascii_lowercase();
         let is_at = |usual: [&str; 2]| entry_points.is_empty() || list(&entry_points).any(|name| usual.contains(&name));
-        let (is_plain, is_secure) = (is_at(PLAIN), is_at(SECURE));
+        let is_plain = is_at(PLAIN);
+        let is_secure = is_at(SECURE);
         let names = option("rule").and_then(names_in);
         let (mut effects, of_middleware) = middlewares.effects(option("middlewares").unwrap_or_default());
         let protects = of_middleware.is_some() || effects.protects();

@@ -66,7 +66,8 @@ impl Modules {
 
     /// All other services stay as they are. `with_dependencies`: the choice includes the services that these wait for.
     pub fn choose(&mut self, names: impl IntoIterator<Item = String>, with_dependencies: bool) {
-        let (mut open, mut chosen) = (Vec::from_iter(names), BTreeSet::new());
+        let mut open = Vec::from_iter(names);
+        let mut chosen = BTreeSet::new();
         while let Some(name) = open.pop() {
             if let Some(needs) = self.needs.get(&name).filter(|_| !chosen.contains(&name)) {
                 let after = needs.after.iter().filter(|other| with_dependencies && self.needs.contains_key(*other));

@@ -112,7 +112,9 @@ impl Modules {
         let text =
             given.or_else(|_| module(context, ENTRY)).map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
-        let (mut found, mut volumes, mut readings) = (Modules::default(), BTreeMap::new(), BTreeMap::new());
+        let mut found = Modules::default();
+        let mut volumes = BTreeMap::new();
+        let mut readings = BTreeMap::new();
         let mut open = VecDeque::from([ENTRY.to_owned()]);
         while let Some(importer) = open.pop_front() {
             check(&modules)?;
@@ -258,7 +260,8 @@ impl Modules {
             value: value.clone(),
         };
         let scope = Some((scope::MODULE.to_owned(), self.scope.text())).filter(|(_, text)| !text.is_empty());
-        let (files, secrets) = (self.texts.clone().into_iter().chain(scope).collect(), self.secrets.iter().map(secret).collect());
+        let files = self.texts.clone().into_iter().chain(scope).collect();
+        let secrets = self.secrets.iter().map(secret).collect();
         proto::v1::PlanRequest { files, secrets, project: project.name().to_owned(), ..Default::default() }
     }
 }

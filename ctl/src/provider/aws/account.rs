@@ -139,7 +139,8 @@ fn quotas(aws: &AwsProvider, launch: &BTreeMap<String, String>, intent: &Planned
     let mut findings = Vec::new();
     let kind = launch.get(parameter::INSTANCE_TYPE).map_or("", String::as_str);
     let cpus = aws.cpu_quotas(kind, launch.get(SPOT).is_some_and(|spot| spot == "true"))?;
-    let (room, nodes) = (cpus.iter().map(Quota::room).sum::<u64>(), u64::from(intent.nodes.max(1)));
+    let room = cpus.iter().map(Quota::room).sum::<u64>();
+    let nodes = u64::from(intent.nodes.max(1));
     if let Some(first) = cpus.first().filter(|_| room < nodes) {
         let what =
             format!("the account may run {room} more {} with {} vCPUs each, but client.js asks for {nodes}", plain(kind), first.each);

@@ -34,7 +34,8 @@ pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<Stri
 
 /// Lets the new cluster read the old copies, and gives it a bucket for new ones.
 pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Failure> {
-    let (aws, folders) = (provider(project)?, backup.folders_for_role());
+    let aws = provider(project)?;
+    let folders = backup.folders_for_role();
     if !has_own_role(&aws, &AwsRecord::read(&project.context)?) {
         for folder in &folders {
             project.progress.line(format!("warning: the nodes have a role of yours: let it read s3://{} (docs/aws.md)", plain(folder)));
@@ -52,7 +53,8 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
 
 /// A line for each bucket that outlives the cluster. Call this while the role exists: after a takeover, only its policies name them.
 pub fn kept(project: &mut Project) -> Result<Vec<String>, Failure> {
-    let (aws, notes) = (provider(project)?, AwsRecord::read(&project.context)?);
+    let aws = provider(project)?;
+    let notes = AwsRecord::read(&project.context)?;
     let named = if notes.keeps_role || notes.taking_over { aws.permitted_buckets().unwrap_or_default() } else { Vec::new() };
     let notes = AwsRecord::change(&project.context, |notes| named.into_iter().for_each(|name| _ = notes.buckets.entry(name).or_default()))?;
     let line = |name| format!("bucket {name} stays, with the backups in {}/; it costs money until you delete it in S3", aws.cluster());

@@ -97,7 +97,8 @@ pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
     let outcome = delete(project).await;
     kept.iter().for_each(|line| project.progress.line(line));
     if outcome.is_err() {
-        let (billed, is_free) = (billed(project), AwsRecord::read(&project.context)?.ended);
+        let billed = billed(project);
+        let is_free = AwsRecord::read(&project.context)?.ended;
         if !billed.is_empty() {
             project.progress.line(format!("this stays and costs money: {}", billed.join(", ")));
         } else if is_free && kept.is_empty() {
@@ -112,10 +113,14 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
     let names_role = AwsRecord::read(&project.context)?.role.is_some();
     let may_have_disks = may_have_disks(&project.context, &aws)?;
     let progress = project.progress;
-    let (started, mut ended, mut told, mut empty_looks) = (Instant::now(), None, BTreeSet::new(), 0);
+    let started = Instant::now();
+    let mut ended = None;
+    let mut told = BTreeSet::new();
+    let mut empty_looks = 0;
     let wrong = |e| failed("cannot remove everything")(e).hint("run `disco destroy` again");
     loop {
-        let (mut is_done, mut has_found) = (false, false);
+        let mut is_done = false;
+        let mut has_found = false;
         let mut tell = |line: String| {
             has_found = true;
             if told.insert(line.clone()) {

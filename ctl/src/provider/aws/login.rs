@@ -63,7 +63,8 @@ pub async fn through_account(
         Ok(_) => unreachable!("an empty list accepts no host key"),
     };
 
-    let (key, challenge) = (HostKey::new(), HostKey::new().public);
+    let key = HostKey::new();
+    let challenge = HostKey::new().public;
     for public in [&challenge, &key.public] {
         aws.send_key(&instance.id, user, public).map_err(failed(&cannot))?;
     }

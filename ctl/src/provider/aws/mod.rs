@@ -133,7 +133,8 @@ impl ProviderBackend for Aws {
     /// Also checks that the credentials are those of the cluster's account, and closes port 22 if an installation was interrupted.
     /// If the credentials are wrong, the options from client.js are not stored.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
-        let (before, is_first_run) = (AwsRecord::read(&project.context)?, project.settled.is_none());
+        let before = AwsRecord::read(&project.context)?;
+        let is_first_run = project.settled.is_none();
         project.take_options(options)?;
         if AwsRecord::read(&project.context)?.ended {
             return Err(
@@ -324,7 +325,8 @@ async fn start_instance(project: &mut Project, args: &Value) -> Result<Value, Fa
     project.begin("start_instance")?;
     let outcome = start_first(project, args).await;
     let seen = project.end("start_instance", outcome, |seen| seen.id.clone())?;
-    let (public, private) = (host(&seen.public_address), host(&seen.address));
+    let public = host(&seen.public_address);
+    let private = host(&seen.address);
     let address = if public.is_empty() { private } else { public };
     Ok(json!({ "id": seen.id, "address": address, "private_address": private, "state": seen.state.as_str() }))
 }
@@ -364,7 +366,8 @@ fn first_left(project: &mut Project) -> Result<InstanceObservation, Failure> {
 /// Allows the machine that runs `disco` to connect to the nodes' port. That machine's address may have changed since the cluster was
 /// created.
 fn let_us_in(project: &mut Project) -> Result<(), Failure> {
-    let (aws, notes) = (provider(project)?, AwsRecord::read(&project.context)?);
+    let aws = provider(project)?;
+    let notes = AwsRecord::read(&project.context)?;
     let Some(group) = notes.parameters.get(parameter::GROUP) else { return Ok(()) };
     aws.open_port(group, &callers(&aws, &notes)?).map_err(failed("cannot open the nodes' port"))
 }

@@ -173,7 +173,8 @@ impl AwsRecord {
                 (Some(vpc), Some(subnet)) => format!("{subnet} of {vpc}"),
                 _ => "the default network".to_owned(),
             };
-            let (was, is) = (shown(&known.vpc, known_subnet), shown(&options.vpc, options.subnet.as_ref()));
+            let was = shown(&known.vpc, known_subnet);
+            let is = shown(&options.vpc, options.subnet.as_ref());
             return Err(Failure::error(format!("this folder's cluster is in {was}, but client.js says {is}")).hint(
                 "a cluster cannot change its network; write its `vpc` and `subnet` in client.js, or neither for the default network",
             ));

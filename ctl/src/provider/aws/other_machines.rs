@@ -26,7 +26,9 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
     if notes.taking_over || !differs(&notes.parameters, args) {
         return Ok(());
     }
-    let (aws, given, now) = (provider(project)?, wish(args), |name: &str| notes.parameters.get(name).cloned());
+    let aws = provider(project)?;
+    let given = wish(args);
+    let now = |name: &str| notes.parameters.get(name).cloned();
     let choice = MachineChoice {
         instance_type: given.instance_type.or(now(parameter::INSTANCE_TYPE)),
         disk_gib: given.disk_gib.or(now(parameter::DISK).and_then(|gib| gib.parse().ok())),

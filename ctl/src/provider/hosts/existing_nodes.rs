@@ -53,7 +53,8 @@ async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
         let visit = visit(entry.clone(), inventory.target(entry)?);
         visits.push((entry.touched, project.spawner.0.spawn(visit)));
     }
-    let (mut found, mut silent) = (Visits { own: Vec::new(), foreign: Vec::new() }, None);
+    let mut found = Visits { own: Vec::new(), foreign: Vec::new() };
+    let mut silent = None;
     for (touched, visit) in visits {
         match visit.await {
             Ok(visit) => match &visit.found.cluster {

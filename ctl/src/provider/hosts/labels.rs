@@ -22,7 +22,9 @@ pub async fn give(project: &mut Project, hosts: &[Entry]) -> Result<(), Failure>
         let is_done = |node: &v1::Node| {
             ownership::is_at(entry, node) && entry.labels.iter().all(|(key, value)| node.labels.get(key) == value.as_ref())
         };
-        let (started, mut watch, mut is_sent) = (Instant::now(), StatusWatch::default(), false);
+        let started = Instant::now();
+        let mut watch = StatusWatch::default();
+        let mut is_sent = false;
         while !watch.next(project.cluster_client()?).await.map_err(|e| e.failure(&what))?.nodes.iter().any(is_done) {
             if !std::mem::replace(&mut is_sent, true) {
                 send(project, entry, &what).await?;

@@ -250,7 +250,8 @@ async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
     if touched.is_empty() {
         return Ok(vec!["this folder has not installed a node on any host".into()]);
     }
-    let (mut left, mut failures) = (Vec::new(), Vec::new());
+    let mut left = Vec::new();
+    let mut failures = Vec::new();
     for entry in touched {
         match uninstall(project, &entry, &[]).await {
             Ok(stays) => left.extend(stays),

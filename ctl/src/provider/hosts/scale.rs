@@ -73,7 +73,8 @@ fn first_call_failure(error: CallError, what: &str) -> Failure {
 
 /// Installs or repairs the node on each of these hosts. The hosts are handled in parallel, and a failure on one does not stop the others.
 async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> {
-    let (mut visits, mut former) = (Vec::new(), Vec::new());
+    let mut visits = Vec::new();
+    let mut former = Vec::new();
     let listed = Inventory::read(&project.context)?.listed();
     for entry in wanted {
         let nodes = nodes_at(project, entry).await?;
@@ -87,7 +88,9 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
         let entry = entry.clone();
         visits.push(project.spawner.0.spawn(visit(entry, target)));
     }
-    let (mut failures, mut installs, mut moves) = (Vec::new(), Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    let mut installs = Vec::new();
+    let mut moves = Vec::new();
     for visit in visits {
         let begun = async {
             let visit = visit.await?;
@@ -140,7 +143,8 @@ async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
     let target = Inventory::read(&project.context)?.target(entry)?;
     let install = begin(project, visit(entry.clone(), target).await?).await?;
     print_result(project, entry, &install.machine, install.work.await?);
-    let (started, mut watch) = (Instant::now(), StatusWatch::default());
+    let started = Instant::now();
+    let mut watch = StatusWatch::default();
     let is_renewed = |node: &v1::Node| ownership::is_at(entry, node) && node.state == "ready" && !is_former(node);
     while !watch.next(project.cluster_client()?).await.map_err(status_failure)?.nodes.iter().any(is_renewed) {
         if started.elapsed() > FIRST_NODE_MAX {
@@ -163,7 +167,9 @@ async fn begin(project: &mut Project, visit: ConnectedHost) -> Result<Install, F
     let ConnectedHost { entry, machine, found } = visit;
     let (found, config) = prepare(project, &entry, &machine, found).await?;
     touch(project, &entry)?;
-    let (context, joins, host) = (project.context.clone(), config.is_some(), machine.clone());
+    let context = project.context.clone();
+    let joins = config.is_some();
+    let host = machine.clone();
     let work = project.spawner.0.spawn(async move { host.install(&context, &found, config).await });
     Ok(Install { entry, machine, joins, work })
 }
@@ -218,7 +224,8 @@ async fn prepare(
 
 /// Waits until the cluster lists the node. The node need not be ready yet: `scale` waits for that later.
 async fn joined(project: &mut Project, entry: &Entry, machine: &Machine) -> Result<(), Failure> {
-    let (started, mut watch) = (Instant::now(), StatusWatch::default());
+    let started = Instant::now();
+    let mut watch = StatusWatch::default();
     while !watch.next(project.cluster_client()?).await.map_err(status_failure)?.nodes.iter().any(|node| ownership::is_at(entry, node)) {
         if started.elapsed() > FIRST_NODE_MAX {
             let failure = Failure::error(format!("the node on host {} did not join the cluster", entry.address));
@@ -292,7 +299,8 @@ async fn remove(project: &mut Project, node: &v1::Node) -> Result<(), Failure> {
     let what = format!("cannot remove node {}", node.name);
     project.cluster_client()?.write(op).await.map_err(|e| e.failure(what))?;
     project.progress.line(format!("node {} ({}) is being removed from the cluster", node.name, node.address));
-    let (started, mut watch) = (Instant::now(), StatusWatch::default());
+    let started = Instant::now();
+    let mut watch = StatusWatch::default();
     while watch.next(project.cluster_client()?).await.map_err(status_failure)?.nodes.iter().any(|n| n.id == node.id && n.state != "left") {
         if started.elapsed() > FIRST_NODE_MAX {
             return Err(Failure::negative(format!("node {} is still not removed", node.name)).hint("`disco status` says what it waits for"));

@@ -147,7 +147,8 @@ pub fn let_us_in(project: &mut Project) -> Result<(), Failure> {
 
 /// Waits until a machine runs and has an address. Starts it if it is stopped.
 pub async fn until_running(project: &mut Project, id: &str) -> Result<InstanceObservation, Failure> {
-    let (started, mut why) = (Instant::now(), None);
+    let started = Instant::now();
+    let mut why = None;
     loop {
         match project.seen()?.into_iter().find(|seen| seen.id == id) {
             Some(seen) if seen.state == InstanceState::Running && !seen.address.is_empty() => return Ok(seen),
@@ -210,7 +211,8 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
     machine.install(&project.context, &found, found.cluster.is_none().then(|| config.text())).await?;
     project.progress.line(format!("{id} ({}): discod is installed", machine.arch));
     // All machines have one architecture, so new ones fetch the program that this one runs.
-    let (arch, program) = (machine.arch.to_string(), places.find(&machine.arch)?);
+    let arch = machine.arch.to_string();
+    let program = places.find(&machine.arch)?;
     CloudRecord::change(&project.context, |notes| drop(notes.parameters.insert(super::program_parameter(&arch), program.sha256)))?;
     admission::through(project, &machine, &id, Some(&reached), &first.address).await
 }

@@ -212,7 +212,8 @@ impl ProviderBackend for Script {
 
     fn port_changes(&self, context: &Context, ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
         let Some((cloud, notes)) = Cloud::of_folder(context)? else { return Ok(Vec::new()) };
-        let (open, wanted): (BTreeSet<_>, BTreeSet<_>) = (notes.open_ports().collect(), wanted_ports(ports).collect());
+        let open: BTreeSet<_> = notes.open_ports().collect();
+        let wanted: BTreeSet<_> = wanted_ports(ports).collect();
         if open == wanted || !cloud.has("set_firewall")? {
             return Ok(Vec::new());
         }
@@ -409,7 +410,8 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
 /// Returns whether nothing is left. A launch that was under way may add a machine at any time, so each round lists again. `told`: the
 /// machines whose end the user has seen. `empty`: how many lists in a row had no machine.
 fn remove_more(project: &mut Project, cloud: &Cloud, told: &mut BTreeSet<String>, empty: &mut u32) -> Result<bool, Failure> {
-    let (seen, mut outcome) = (project.seen()?, Ok(false));
+    let seen = project.seen()?;
+    let mut outcome = Ok(false);
     for InstanceObservation { id, .. } in &seen {
         // One machine that cannot be ended must not keep the others running.
         match project.settled()?.provider.terminate(id) {

@@ -15,7 +15,8 @@ use testkit::project::Project;
 
 fn run(mut command: Command, input: &str) -> Output {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the program starts");
-    let (mut stdin, input) = (child.stdin.take().expect("the stream is a pipe"), input.to_owned());
+    let mut stdin = child.stdin.take().expect("the stream is a pipe");
+    let input = input.to_owned();
     // Write the input in a separate thread. Otherwise a program that writes output while it reads input would block until the test reads
     // this output.
     let writing = thread::spawn(move || {
@@ -82,7 +83,8 @@ fn exec_runs_a_program_in_the_environment_of_a_task_on_any_node() {
     let exec = |task: &str, script: &str| disco(&["exec", task, "sh", "-c", script]);
     for task in project.tasks("hello") {
         let output = run(exec(&task.id, "cat; echo error >&2; echo $DISCO_TASK; exit 3"), "input\n");
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         assert_eq!((output.status.code(), &*out, &*err), (Some(3), &*format!("input\n{}\n", task.id), "error\n"));
     }
     assert_eq!(run(exec("hello", "kill -9 $$"), "").status.code(), Some(137));
@@ -108,7 +110,8 @@ fn exec_runs_a_program_in_the_environment_of_a_task_on_any_node() {
     }
 
     let there = tempfile::tempdir().expect("a temporary folder");
-    let (notes, copy) = (project.path().join("notes"), there.path().join("copy"));
+    let notes = project.path().join("notes");
+    let copy = there.path().join("copy");
     fs::create_dir(&notes).and_then(|()| fs::write(notes.join("one"), "1".repeat(100_000))).expect("the disk works");
     let beside = format!("hello:{}", copy.display());
     project.ok(&["cp", &notes.display().to_string(), &beside]);

@@ -45,7 +45,8 @@ fn call(address: &str, method: &str, service: &str) -> Process {
 
 /// Returns the status in the call's next message, or `None` if the call has ended.
 fn next(call: &mut Process) -> Option<u8> {
-    let (mut header, answer) = ([0; 5], call.0.stdout.as_mut()?);
+    let mut header = [0; 5];
+    let answer = call.0.stdout.as_mut()?;
     answer.read_exact(&mut header).ok()?;
     let mut message = vec![0; header[4].into()];
     answer.read_exact(&mut message).ok()?;

@@ -122,7 +122,8 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
 fn tasks_of_a_silent_node_move_and_the_node_stops_them_when_it_returns() {
     let project = up();
     let instance = follower(&project);
-    let (node, agent) = (node_of(&project, &instance), project.pid(&instance).expect("the process runs"));
+    let node = node_of(&project, &instance);
+    let agent = project.pid(&instance).expect("the process runs");
     let moved = project.tasks("hello").into_iter().find(|t| t.node == node).expect("each node has one task");
     signal(agent, "-STOP");
     let began = Instant::now();
@@ -148,8 +149,11 @@ struct Monitor {
 
 impl Monitor {
     fn on(project: &Arc<Project>) -> Monitor {
-        let (stop, fewest) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(usize::MAX)));
-        let (project, stopped, count) = (project.clone(), stop.clone(), fewest.clone());
+        let stop = Arc::new(AtomicBool::new(false));
+        let fewest = Arc::new(AtomicUsize::new(usize::MAX));
+        let project = project.clone();
+        let stopped = stop.clone();
+        let count = fewest.clone();
         let thread = thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 count.fetch_min(answering_now(&project), Ordering::Relaxed);
@@ -176,7 +180,8 @@ impl Drop for Monitor {
 /// Counts the copies that answer now. A copy may be replaced after it is listed here but before it gets the request. So if too few copies
 /// answer, the function counts again until the list of copies stops changing.
 fn answering_now(project: &Project) -> usize {
-    let (mut best, mut before) = (0, Vec::new());
+    let mut best = 0;
+    let mut before = Vec::new();
     loop {
         let tasks: Vec<Task> = project.tasks("hello");
         best = best.max(tasks.iter().filter(|t| t.answers()).count());

@@ -33,7 +33,8 @@ impl Receiver {
         thread::spawn(move || {
             for (number, stream) in listener.incoming().enumerate() {
                 let mut stream = BufReader::new(stream.expect("a client connects"));
-                let (mut line, mut length) = (String::new(), 0);
+                let mut line = String::new();
+                let mut length = 0;
                 while stream.read_line(&mut line).is_ok_and(|read| read > 2) {
                     if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
                         length = value.trim().parse().expect("a number");
@@ -75,7 +76,8 @@ export function configure(cluster) {{ {services} }}\n"
 #[test]
 fn a_problem_and_its_end_are_posted_once_although_the_leader_is_killed_before_each() {
     const ABOUT: &str = "service huge tasks";
-    let (project, receiver) = (Project::new(), Receiver::start());
+    let project = Project::new();
+    let receiver = Receiver::start();
     project.write("cluster.js", &script(&receiver.url, ""));
     project.ok(&["bootstrap", "--yes"]);
     wait_until(SOON, "the first notice", || !receiver.received().is_empty(), || project.tell());
@@ -108,7 +110,8 @@ fn a_problem_and_its_end_are_posted_once_although_the_leader_is_killed_before_ea
 
 #[test]
 fn a_manager_posts_that_it_has_no_leader() {
-    let (project, receiver) = (Project::new(), Receiver::start());
+    let project = Project::new();
+    let receiver = Receiver::start();
     project.write("cluster.js", &script(&receiver.url, ""));
     project.ok(&["bootstrap", "--yes"]);
     project.wait_for_managers(3, SOON);

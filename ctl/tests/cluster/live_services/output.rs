@@ -40,7 +40,8 @@ fn readers_that_stall_get_every_line_and_a_follower_ends_with_its_service() {
     let stall = thread::spawn(|| thread::sleep(STALL));
 
     let mut follower = start(&project, &["logs", "talker", "-f"], Stdio::null());
-    let (mut lines, mut followed) = (BufReader::new(follower.stdout.take().expect("it is piped")), String::new());
+    let mut lines = BufReader::new(follower.stdout.take().expect("it is piped"));
+    let mut followed = String::new();
     lines.read_line(&mut followed).expect("disco writes text");
     project.ok(&["service", "rm", "talker", "--yes"]);
     wait_until(STALL * 3, "`logs -f` to end", || follower.try_wait().is_ok_and(|end| end.is_some()), || project.tell());

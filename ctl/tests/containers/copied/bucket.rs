@@ -13,7 +13,8 @@ use testkit::{
 
 #[test]
 fn a_volume_comes_back_from_its_bucket_with_disco_and_with_restic() {
-    let (storage, project) = (Storage::start(), writing());
+    let storage = Storage::start();
+    let project = writing();
     let endpoint = &storage.endpoint;
     project.write("cluster.js", &super::SCRIPT.replace("// options", "cluster.backups({ to: 's3' });"));
     fails(&project, &["apply", "--yes"], "needs a cluster on AWS");

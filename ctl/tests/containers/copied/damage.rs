@@ -20,10 +20,12 @@ fn largest_file(path: &Path) -> Option<(u64, PathBuf)> {
 #[test]
 fn a_damaged_copy_is_made_again_and_a_volume_without_its_folder_waits_for_it() {
     let project = writing();
-    let (photo, folder) = (noise(2048), folder_of(&project, "data"));
+    let photo = noise(2048);
+    let folder = folder_of(&project, "data");
     fs::write(folder.join("photo"), &photo).expect("the disk works");
     project.ok(&["volume", "backup", "data"]);
-    let (copies, status) = (volumes(&project)[0]["copies"][0].clone(), project.status().expect("the cluster answers"));
+    let copies = volumes(&project)[0]["copies"][0].clone();
+    let status = project.status().expect("the cluster answers");
     let keeper = status["nodes"].as_array().expect("a list").iter().find(|node| node["id"] == copies["node"]).expect("it is a node");
     let instance = project.instance_at(keeper["address"].as_str().and_then(|address| address.split(':').next()).expect("an address"));
     let (_, pack) = largest_file(&instance.join("data/copies")).expect("the node has a pack");

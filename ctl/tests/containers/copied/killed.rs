@@ -56,14 +56,18 @@ fn settle(project: &Project) {
 
 #[test]
 fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
-    let (project, mut chance) = (writing(), Chance::new());
+    let project = writing();
+    let mut chance = Chance::new();
     let first = chance.below(3) as usize;
     for round in 0..rounds(3) {
-        let (work, victim) = (["backup", "move", "restore"][round % 3], ["node", "child", "leader"][(first + round + round / 3) % 3]);
-        let (old, photo) = (folder_of(&project, "data"), noise(12 << 10));
+        let work = ["backup", "move", "restore"][round % 3];
+        let victim = ["node", "child", "leader"][(first + round + round / 3) % 3];
+        let old = folder_of(&project, "data");
+        let photo = noise(12 << 10);
         fs::write(old.join("photo"), &photo).expect("the disk works");
         let before = lines(&old);
-        let (status, leader) = (project.status().expect("the cluster answers"), project.leader_instance().expect("there is a leader"));
+        let status = project.status().expect("the cluster answers");
+        let leader = project.leader_instance().expect("there is a leader");
         let nodes = status["nodes"].as_array().expect("a list").iter().filter(|node| node["id"] != status["volumes"][0]["node"]);
         let other = nodes.filter_map(|node| node["id"].as_str()).nth(chance.below(2) as usize).expect("there are three nodes");
         let (args, children): (&[&str], _) = match work {
@@ -77,7 +81,9 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
 
         // Each step of the operation runs in a new `__copy` process. Wait until the process of step number `children` has started, and kill
         // the victim shortly afterwards.
-        let (began, mut command, mut seen) = (Instant::now(), project.spawn(args), Vec::new());
+        let began = Instant::now();
+        let mut command = project.spawn(args);
+        let mut seen = Vec::new();
         let has_begun = || {
             seen.extend(processes(&project, "__copy"));
             seen.dedup();
@@ -116,7 +122,8 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
         [&old, &new, &result].into_iter().for_each(|volume| check_numbers(volume));
         settle(&project);
         assert!(new == old || lines(&old) == left, "round {round}: the old volume changed after it was replaced");
-        let (hit, took) = (!copying.is_empty(), began.elapsed());
+        let hit = !copying.is_empty();
+        let took = began.elapsed();
         println!("{work}: killed the {victim} {delay:?} into step {children} (still copying: {hit}); success: {has_worked}; {took:.1?}");
     }
 }

@@ -26,11 +26,14 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     fs::write(folder_of(&project, "data").join("later"), "caught up").expect("the disk works");
     project.ok(&["volume", "backup", "data"]);
     let standby = volumes(&project)[0]["standby"]["node"].clone();
-    let (old, task, number) = (folder_of(&project, "data"), project.tasks("db").remove(0), volumes(&project)[0]["number"].clone());
+    let old = folder_of(&project, "data");
+    let task = project.tasks("db").remove(0);
+    let number = volumes(&project)[0]["number"].clone();
 
     // Rename the node's `discod` executable, so that the provider cannot restart the hanging daemon.
     let instance = project.instance_at(&task.address);
-    let (program, away) = (instance.join("discod"), instance.join("discod.away"));
+    let program = instance.join("discod");
+    let away = instance.join("discod.away");
     fs::rename(&program, &away).expect("the instance has its own program");
     signal("-STOP", project.pid(&name(&instance)).expect("the daemon runs"));
     let began = Instant::now();
@@ -41,7 +44,8 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     };
     wait_until(SOON, "the backup to take the place of the volume", is_replaced, || project.tell());
     println!("the backup has taken over after {:?}", began.elapsed());
-    let (new, left) = (folder_of(&project, "data"), fs::read(old.join("a")).expect("the old volume has the file"));
+    let new = folder_of(&project, "data");
+    let left = fs::read(old.join("a")).expect("the old volume has the file");
     assert!(volumes(&project)[0]["node"] == standby && new.join("later").exists());
     let length = || fs::metadata(new.join("a")).expect("the copy has the file").len();
     let copied = length();

@@ -94,14 +94,16 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     fs::remove_file(deleted).expect("it was made");
     project.ok(&["volume", "backup", "data"]);
     let [volume] = &volumes(&project)[..] else { panic!("there is one volume") };
-    let (lost, copies) = (volume["node"].as_str().expect("a node id").to_owned(), &volume["copies"][0]);
+    let lost = volume["node"].as_str().expect("a node id").to_owned();
+    let copies = &volume["copies"][0];
     assert!(copies["node"] != lost.as_str() && copies["at_ms"].as_u64().is_some() && copies["problem"].is_null(), "{volume}");
 
     // Restore the copy as a second volume, and check that both files were copied at the same moment.
     project.ok(&["volume", "restore", "data", "--as", "old"]);
     let path = folder_of(&project, "old");
     let lines = |name: &str| fs::read_to_string(path.join(name)).expect("the copy has the file").lines().count();
-    let (first, second) = (lines("a"), lines("b"));
+    let first = lines("a");
+    let second = lines("b");
     assert!(first >= at_first && first - second <= 1, "{first} and {second} lines, {at_first} before the copy");
 
     // Restore the earlier of the two copies. `--at` selects it by the time that `disco volume copies` shows.

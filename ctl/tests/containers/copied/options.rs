@@ -14,7 +14,8 @@ fn copies_follow_their_options_a_move_takes_all_files_and_a_folder_replaces_them
     );
     fails(&project, &["volume", "backup", "data"], "exit code 1: cp: can't stat '/data/rows'");
     assert!(project.ok(&["status"]).contains("volume data was not backed up: `backup.before` has failed"), "{}", project.tell());
-    let (rows, old) = (noise(1536), folder_of(&project, "data"));
+    let rows = noise(1536);
+    let old = folder_of(&project, "data");
     fs::write(old.join("rows"), &rows).expect("the disk works");
     // A backup pauses the service's task for a moment. It must also pause a program that `disco exec` has started in that task.
     let write = ["db", "/busybox", "sh", "-c", "while :; do echo >>/data/c; echo >>/data/z; /busybox usleep 100; done"];

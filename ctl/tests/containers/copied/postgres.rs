@@ -39,7 +39,8 @@ const CHECK: &str = "cd /shared/copy && rm postmaster.pid && echo \"select count
 
 /// Copies the volume and restores the copy. Returns the number of transfers in the copy, or the check's output if the check fails.
 fn try_copy(project: &Project, shared: &Path, round: usize) -> Result<u64, String> {
-    let (name, copy) = (format!("copy{round}"), shared.join("copy"));
+    let name = format!("copy{round}");
+    let copy = shared.join("copy");
     project.ok(&["volume", "backup", "data"]);
     project.ok(&["volume", "restore", "data", "--as", &name]);
     fs::rename(folder_of(project, &name), &copy).expect("both folders are on one disk");
@@ -55,8 +56,10 @@ fn try_copy(project: &Project, shared: &Path, round: usize) -> Result<u64, Strin
 fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     let image =
         Path::new(&env::var_os("DISCO_TOOLS").expect("DISCO_TOOLS must name the folder of `scripts/tools`")).join("images/postgres.tar");
-    let (project, folder) = (Project::new(), tempfile::tempdir().expect("a temporary folder"));
-    let (shared, said) = (folder.path().join("shared"), folder.path().join("said"));
+    let project = Project::new();
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let shared = folder.path().join("shared");
+    let said = folder.path().join("said");
     fs::create_dir(&shared).expect("the disk works");
     let script = |pause: &str| SCRIPT.replace("PAUSE", pause).replace("SHARED", &shared.display().to_string());
     project.write("cluster.js", &script("0").replace("cluster.service", "if (false) cluster.service"));
@@ -71,7 +74,9 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     let has_load = || project.ok(&["exec", "client", "psql", "-tAc", "select count(*) > 0 from pgbench_history"]).contains('t');
     wait_until(SOON, "the first transfer", has_load, || project.tell());
 
-    let (began, copies, mut transfers) = (Instant::now(), rounds(2), 0);
+    let began = Instant::now();
+    let copies = rounds(2);
+    let mut transfers = 0;
     for round in 0..copies {
         let found = try_copy(&project, &shared, round).unwrap_or_else(|why| panic!("copy {round} is broken: {why}"));
         assert!(found > transfers, "the load stopped too early: copy {round} has {found} transfers");

@@ -92,7 +92,8 @@ impl Play {
 
     /// `is_reachable`: no copy is on a lost node.
     fn restore(&mut self, is_reachable: bool) {
-        let (before, newest_ms) = (self.volume()["number"].as_u64().expect("a number"), *self.copies.keys().last().expect("a copy"));
+        let before = self.volume()["number"].as_u64().expect("a number");
+        let newest_ms = *self.copies.keys().last().expect("a copy");
         let output = self.project.disco(&["volume", "restore", &self.name, "--yes"]);
         let said = text(&output.stdout) + &text(&output.stderr);
         let taken_ms = self.volume()["restored_ms"].as_u64().filter(|_| output.status.success());
@@ -174,7 +175,8 @@ fn the_last_copy_restores_exactly_or_its_damage_is_reported_and_healed() {
     let [seed, rounds] =
         ["DISCO_SEED", "DISCO_ROUNDS"].map(|name| std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(1));
     println!("DISCO_SEED={seed}");
-    let (project, first) = (Project::new(), tempfile::tempdir().expect("a temporary folder"));
+    let project = Project::new();
+    let first = tempfile::tempdir().expect("a temporary folder");
     project.write("cluster.js", &SCRIPT.replace("cluster.service", "if (false) cluster.service"));
     project.ok(&["bootstrap", "--yes"]);
     project.wait_for_managers(3, SOON);

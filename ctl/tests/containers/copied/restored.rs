@@ -54,9 +54,11 @@ fn opened_by_age(file: &Path) -> ClusterBackup {
 
 #[test]
 fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
-    let (storage, files) = (Storage::start(), tempfile::tempdir().expect("a temporary folder"));
+    let storage = Storage::start();
+    let files = tempfile::tempdir().expect("a temporary folder");
     storage.make_bucket();
-    let (image, script) = (archive(files.path(), "page"), SCRIPT.replace("ENDPOINT", &storage.endpoint));
+    let image = archive(files.path(), "page");
+    let script = SCRIPT.replace("ENDPOINT", &storage.endpoint);
     let old = folder(&image);
     old.write("cluster.js", &script.replace("cluster.service", "if (false) cluster.service"));
     old.ok(&["bootstrap", "--yes"]);
@@ -77,7 +79,8 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     old.ok(&["volume", "backup", "data"]);
 
     let path = files.path().join("lab.age");
-    let (file, notes) = (path.to_str().expect("it is text"), || old.ok(&["status"]));
+    let file = path.to_str().expect("it is text");
+    let notes = || old.ok(&["status"]);
     assert!(notes().contains("`disco backup FILE`"));
     refused(&old, &["backup", file], "short", "at least 12");
     refused(&old, &["backup", image.to_str().expect("it is text")], PASSPHRASE, "is not a backup");
@@ -92,7 +95,8 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     fs::write(folder_of(&old, "data").join("photo"), "later").expect("the disk works");
     old.ok(&["volume", "backup", "data"]);
 
-    let (new, restore) = (folder(&image), ["restore", file, "--yes"]);
+    let new = folder(&image);
+    let restore = ["restore", file, "--yes"];
     // Only the bucket has the image and the file of `pushed`. Its copy of note.txt is damaged, so that file must come from the folder.
     let without = script.replace("cluster.service(\"pushed", "if (false) cluster.service(\"pushed");
     new.write("cluster.js", &without.replace("replicas: 1", "replicas: 5"));
@@ -103,7 +107,8 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     storage.put(&key, &piece);
     // As in a new checkout, the file has another time.
     fs::File::open(new.path().join("note.txt")).and_then(|note| note.set_modified(std::time::UNIX_EPOCH)).expect("the disk works");
-    let (cut, whole) = (files.path().join("cut.age"), fs::read(&path).expect("the file exists"));
+    let cut = files.path().join("cut.age");
+    let whole = fs::read(&path).expect("the file exists");
     fs::write(&cut, &whole[..whole.len() - 1]).expect("the disk works");
     refused(&new, &["restore", cut.to_str().expect("it is text"), "--yes"], PASSPHRASE, "damaged");
     refused(&new, &restore, "another passphrase", "passphrase is wrong");

@@ -27,14 +27,16 @@ fn goes_on(project: &Project, mib: u64, lines: usize) -> usize {
 #[test]
 fn a_volume_keeps_its_size_wherever_its_data_goes_and_nothing_stays_mounted() {
     let project = writing();
-    let (lines, photo) = (written(&project).expect("it runs").1, noise(5 << 10));
+    let lines = written(&project).expect("it runs").1;
+    let photo = noise(5 << 10);
     fs::write(folder_of(&project, "data").join("photo"), &photo).expect("the disk works");
     project.write("cluster.js", &SCRIPT.replace("// options", r#"cluster.volume("more", { disk: "1GiB" });"#));
     fails(&project, &["apply", "--yes"], "`disk` needs a cluster on AWS; leave it out, or limit the volume with `size`");
     // Start a very slow copy, then change the volume's size. The task is down during the change, so the change must not wait for this copy
     // to finish.
     declare(&project, r#"cluster.backups({ rate: "64KiB" });"#);
-    let (mut copy, lock) = (project.spawn(&["volume", "backup", "data"]), folder_of(&project, "data").with_file_name(".data.1.lock"));
+    let mut copy = project.spawn(&["volume", "backup", "data"]);
+    let lock = folder_of(&project, "data").with_file_name(".data.1.lock");
     wait_until(SOON, "the backup to begin", || lock.exists(), || project.tell());
     declare(&project, r#"cluster.volume("data", { size: "32MiB" });"#);
     assert!(folder_of(&project, "data").is_file(), "`disco apply` must wait for the change");

@@ -21,7 +21,9 @@ fn until_problem(project: &Project, words: &str) -> String {
 
 #[test]
 fn data_comes_back_after_a_failed_migration_and_a_clean_up_and_follows_a_new_name() {
-    let (project, photo, library) = (writing(), noise(256), tempfile::tempdir().expect("a temporary folder"));
+    let project = writing();
+    let photo = noise(256);
+    let library = tempfile::tempdir().expect("a temporary folder");
     let has_photo = |folder: &Path| fs::read(folder.join("photo")).is_ok_and(|found| found == photo);
     fs::write(folder_of(&project, "data").join("photo"), &photo).expect("the disk works");
     assert!(project.ok(&["status"]).contains("has no backup yet (data)"), "{}", project.tell());

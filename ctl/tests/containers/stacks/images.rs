@@ -56,11 +56,13 @@ pub fn push(project: &Project) {
     project.ok(&["image", "push", "stacks", &programs.display().to_string()]);
 
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (root, image) = (folder.path().join("root"), folder.path().join("image"));
+    let root = folder.path().join("root");
+    let image = folder.path().join("image");
     fs::create_dir(&image).expect("this test made the folder");
     fill(&root);
     pack(&root, &image.join("layer"));
-    let (below, layer) = (layer_of(&programs), Blob::of(&fs::read(image.join("layer")).expect("tar wrote the file")));
+    let below = layer_of(&programs);
+    let layer = Blob::of(&fs::read(image.join("layer")).expect("tar wrote the file"));
     let list = fs::read(Path::new(FOLDER).join("images.json")).expect("the file belongs to this test");
     let list: Value = serde_json::from_slice(&list).expect("the file has JSON");
     for (name, settings) in list.as_object().expect("an object") {

@@ -48,7 +48,8 @@ struct OtherServer;
 impl OtherServer {
     fn start() -> io::Result<OtherServer> {
         assert!(change_address("replace"), "this test needs root and the package iproute2");
-        let (guard, server) = (OtherServer, UdpSocket::bind((OTHER_SERVER, 53))?);
+        let guard = OtherServer;
+        let server = UdpSocket::bind((OTHER_SERVER, 53))?;
         thread::spawn(move || {
             let mut message = [0; 512];
             while let Ok((length, from)) = server.recv_from(&mut message) {

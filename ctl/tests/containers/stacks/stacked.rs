@@ -16,7 +16,8 @@ pub fn blog_finds_its_database_again(stacks: &Stacks) {
     stacks.output("blog-db", &connect);
     stacks.fails("vault-vault", &connect);
     assert!(stacks.addresses.iter().all(|node| std::net::TcpStream::connect((node.as_str(), 3306)).is_err()));
-    let (site, node) = (stacks.pids("blog-site"), stacks.project.tasks("blog-db")[0].node.clone());
+    let site = stacks.pids("blog-site");
+    let node = stacks.project.tasks("blog-db")[0].node.clone();
     stacks.pids("blog-db").into_iter().for_each(kill);
     stacks.all_contain(8082, "/", "My site");
     assert_eq!((stacks.pids("blog-site"), &stacks.project.tasks("blog-db")[0].node), (site, &node), "only the database may restart");

@@ -59,7 +59,8 @@ impl Lab {
 
     pub fn start(&self, number: usize) {
         let key = format!("{}.pub", self.key().display());
-        let (name, address) = (format!("m{number}"), self.address(number));
+        let name = format!("m{number}");
+        let address = self.address(number);
         let fixed = ["start", &name, &address, "--authorized-key", &key];
         self.machine_ok(&[&fixed, self.kinds[number - 1].as_slice()].concat());
     }
@@ -73,7 +74,9 @@ impl Lab {
 
     /// Restarts a machine at a new IP address, whose last number is `last`. Also updates hosts.js.
     pub fn change_address(&self, number: usize, last: &str) {
-        let (name, former, new) = (format!("m{number}"), self.listed(number), format!("{}.{last}", self.net));
+        let name = format!("m{number}");
+        let former = self.listed(number);
+        let new = format!("{}.{last}", self.net);
         let listen = format!("s/^ListenAddress .*/ListenAddress {new}/");
         self.machine_ok(&["run", &name, "sed", "-i", &listen, "/etc/ssh/sshd_config"]);
         self.machine_ok(&["stop", &name]);

@@ -64,7 +64,9 @@ fn a_backup_is_restored_only_onto_hosts_without_a_node() {
     let lab = Lab::new(&[&[]]);
     lab.ok(&["bootstrap", "--yes"]);
     lab.ok(&["kv", "set", "kept", "yes"]);
-    let (file, disco, aside) = (lab.folder.path().join("home.age"), lab.project.path().join(".disco"), lab.project.path().join("aside"));
+    let file = lab.folder.path().join("home.age");
+    let disco = lab.project.path().join(".disco");
+    let aside = lab.project.path().join("aside");
     let file = file.to_str().expect("the path is text");
     with_line(lab.command(&["backup", file]), PASSPHRASE).expect("the cluster makes a backup");
     let restore = || with_line(lab.command(&["restore", file, "--yes"]), PASSPHRASE);

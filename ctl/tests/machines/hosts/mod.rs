@@ -223,7 +223,8 @@ const FORMER: &str = "systemctl disable --now disco-runner; rm /etc/systemd/syst
 #[test]
 fn an_upgrade_reaches_the_process_of_root_that_runs_the_tasks() {
     let lab = Lab::new(&[&[]]);
-    let (older, newer) = (variant(lab.folder.path(), "older"), variant(lab.folder.path(), "same"));
+    let older = variant(lab.folder.path(), "older");
+    let newer = variant(lab.folder.path(), "same");
     lab.ok(&["bootstrap", "--yes", "--discod", &older.to_string_lossy()]);
     let look = || {
         let output = lab.machine_ok(&["run", "m1", "sh", "-c", RUNNER]);

@@ -49,8 +49,11 @@ fn bootstrap_on_terminal(lab: &Lab, answers: &[&str]) -> String {
     script.args(["-qec", &format!("{} bootstrap --yes", disco.get_program().display()), "/dev/null"]).current_dir(lab.project.path());
     script.envs(disco.get_envs().filter_map(|(name, value)| Some((name, value?)))).env_remove("SSH_AUTH_SOCK");
     let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("util-linux has `script`");
-    let (mut keys, mut screen) = (child.stdin.take().expect("it is a pipe"), child.stdout.take().expect("it is a pipe"));
-    let (mut said, mut answers, mut byte) = (Vec::new(), answers.iter(), [0]);
+    let mut keys = child.stdin.take().expect("it is a pipe");
+    let mut screen = child.stdout.take().expect("it is a pipe");
+    let mut said = Vec::new();
+    let mut answers = answers.iter();
+    let mut byte = [0];
     while screen.read_exact(&mut byte).is_ok() {
         said.extend(byte);
         if said.ends_with(b"(not shown): ") {

@@ -55,7 +55,8 @@ impl Cloud {
 
     /// All that Disco has made in the account and not deleted. `role`: the name of the nodes' role.
     pub fn left(&self, role: &str) -> Vec<String> {
-        let (client, tag) = (self.client(), [Filter::new("tag-key", ["disco:cluster-id"])]);
+        let client = self.client();
+        let tag = [Filter::new("tag-key", ["disco:cluster-id"])];
         let mut left: Vec<String> = self.instances().into_iter().filter(|one| !one.state.is_gone()).map(|one| one.id).collect();
         left.extend(client.describe_addresses(&[]).expect("EC2 answers").into_iter().map(|one| one.allocation));
         left.extend(client.describe_volumes(&[]).expect("EC2 answers").into_iter().map(|one| one.id));

@@ -68,7 +68,8 @@ fn the_permissions_for_disks_follow_what_an_administrator_applies() {
 
 #[test]
 fn a_service_goes_on_with_its_disk_when_its_machine_is_terminated() {
-    let (cloud, files) = (Cloud::start(), tempfile::tempdir().expect("a temporary folder"));
+    let cloud = Cloud::start();
+    let files = tempfile::tempdir().expect("a temporary folder");
     // A disk moves only within its zone.
     cloud.order("POST", "/settings", r#"{"zones": 1}"#);
     let project = Project::new(&cloud);

@@ -25,7 +25,8 @@ fn nothing_is_launched_without_a_program_and_a_key_to_install_it() {
     let script = project.read("client.js").replace("await cluster.ssh_install();", "return;");
     let stops = |script: &str, reason: &str| {
         project.write("client.js", script);
-        let (planned, said) = (project.refused(&["plan"]), project.refused(&["bootstrap", "--yes"]));
+        let planned = project.refused(&["plan"]);
+        let said = project.refused(&["bootstrap", "--yes"]);
         assert!(planned.contains("would stop") && planned.contains(reason), "{planned}");
         assert!(said.contains(reason) && said.contains("hint:"), "{said}");
         assert!(cloud.instances().is_empty() && cloud.seen("CreateSecurityGroup").is_empty(), "{said}");

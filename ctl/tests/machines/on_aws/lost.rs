@@ -6,7 +6,8 @@ use serde_json::Value;
 #[test]
 fn the_owner_of_the_account_takes_the_cluster_over() {
     let cloud = Cloud::start();
-    let (lost, project) = (Project::new(&cloud), Project::new(&cloud));
+    let lost = Project::new(&cloud);
+    let project = Project::new(&cloud);
     lost.write("client.js", &lost.read("client.js").replace("scale(3)", "scale(1)"));
     lost.ok(&["bootstrap", "--yes"]);
     lost.ok(&["kv", "set", "kept", "yes"]);

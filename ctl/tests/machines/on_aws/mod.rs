@@ -143,7 +143,8 @@ fn machines_that_were_all_stopped_are_started_again_and_none_is_launched(cloud: 
 
 #[test]
 fn another_account_changes_nothing_and_a_launched_machine_runs_the_newest_setup() {
-    let (cloud, elsewhere) = (Cloud::start(), Cloud::without_machines());
+    let cloud = Cloud::start();
+    let elsewhere = Cloud::without_machines();
     let project = Project::new(&cloud);
     let client = project.read("client.js").replace("new Cluster({", "new Cluster({ setup: './node.sh',");
     project.write("client.js", &client.replace("scale(3)", "scale(1)"));

@@ -31,8 +31,10 @@ fn names(project: &Project) -> (String, String, String) {
 
 #[test]
 fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
-    let (cloud, files) = (Cloud::start(), tempfile::tempdir().expect("a temporary folder"));
-    let (lost, project) = (Project::new(&cloud), Project::new(&cloud));
+    let cloud = Cloud::start();
+    let files = tempfile::tempdir().expect("a temporary folder");
+    let lost = Project::new(&cloud);
+    let project = Project::new(&cloud);
     let typed = |of: &Project, args: &[&str], line: &str| with_line(of.command(args), line).unwrap_or_else(|said| panic!("{said}"));
     lost.write("client.js", &lost.read("client.js").replace("scale(3)", "scale(1)"));
     let named = "provider, storage: await provider.storage({ bucket: 'disco-named' }) }";
@@ -58,7 +60,8 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     }
     typed(&lost, &["backup", "by-hand.age"], PASSPHRASE);
     let objects = |client: Client, bucket: &str| client.objects("eu-central-1", bucket).expect("the region is valid");
-    let (key, admin) = (format!("{id}/cluster.age"), objects(cloud.client(), &bucket));
+    let key = format!("{id}/cluster.age");
+    let admin = objects(cloud.client(), &bucket);
     lost.until("the backup is in the bucket", SOON, || admin.get(&key, 0, 1).is_ok());
     fs::write(project.disco_folder().with_file_name("cluster.age"), admin.get(&key, 0, 1 << 20).expect("it stays"))
         .expect("the disk works");

@@ -106,7 +106,9 @@ fn the_example_site_shows_its_page_by_https_after_a_bootstrap() {
     if !inside() {
         return;
     }
-    let (visitor, pebble, cloud) = (Visitor::new(), Pebble::start(LONG_SECS), Cloud::start());
+    let visitor = Visitor::new();
+    let pebble = Pebble::start(LONG_SECS);
+    let cloud = Cloud::start();
     let project = Project::of(&cloud, "site");
     let authority = serde_json::json!({ "url": Pebble::url(), "root": pebble.root });
     let script = project.read("cluster.js");

@@ -14,9 +14,11 @@ use testkit::project::variant;
 
 #[test]
 fn an_upgrade_reaches_the_runners_and_replaces_no_machine_and_no_task() {
-    let (cloud, folder) = (Cloud::start(), tempfile::tempdir().expect("a temporary folder"));
+    let cloud = Cloud::start();
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let project = Project::new(&cloud);
-    let (older, newer) = (variant(folder.path(), "older"), variant(folder.path(), "same"));
+    let older = variant(folder.path(), "older");
+    let newer = variant(folder.path(), "same");
     project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(2)"));
     project.ok(&["bootstrap", "--yes", "--discod", &older.to_string_lossy()]);
     let ids: Vec<String> = project.instances().into_iter().map(|instance| instance.id).collect();
@@ -35,7 +37,8 @@ fn an_upgrade_reaches_the_runners_and_replaces_no_machine_and_no_task() {
     let said = project.ok(&["upgrade", &newer.to_string_lossy()]);
     assert_eq!(look(), (both(&newer), processes.clone()), "{said}");
     assert!(project.ok(&["plan"]).contains("nothing to change"), "port 22 must be closed again");
-    let (group, own) = (project.instances()[0].security_groups[0].clone(), Rule::tcp(22, Peer::Ipv4("203.0.113.7/32".into())));
+    let group = project.instances()[0].security_groups[0].clone();
+    let own = Rule::tcp(22, Peer::Ipv4("203.0.113.7/32".into()));
     cloud.client().authorize_ingress(&group, std::slice::from_ref(&own)).expect("EC2 opens the port");
     let said = project.ok(&["upgrade", "--back"]);
     assert_eq!(look(), (both(&older), processes), "{said}");

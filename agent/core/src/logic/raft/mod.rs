@@ -422,7 +422,8 @@ impl RaftNode {
     fn commit(&mut self, entries: Vec<Entry>, output: &mut RaftOutput) -> Result<(), RaftError> {
         let Some(last) = entries.last().map(|e| e.index) else { return Ok(()) };
         for entry in entries {
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             let content;
             match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => content = EntryContent::Empty,

@@ -37,7 +37,8 @@ impl RaftNode {
         if self.is_suspended(member.0) == is_suspended {
             return;
         }
-        let (term, last) = (self.term(), self.last_index());
+        let term = self.term();
+        let last = self.last_index();
         self.suspended.retain(|(since, other)| *since == term && *other != member);
         self.suspended.extend(is_suspended.then_some((term, member)));
         if let Some(progress) = self.node.raft.mut_prs().get_mut(member.0) {

@@ -356,7 +356,8 @@ impl Replica {
                 false
             }
             Decision::Propose(command) => {
-                let (kind, is_launch) = (command.kind(), matches!(command, Command::Launch { .. }));
+                let kind = command.kind();
+                let is_launch = matches!(command, Command::Launch { .. });
                 match self.propose(None, None, command) {
                     Ok((_, index)) => {
                         if let Some(leading) = &mut self.leading {
@@ -568,7 +569,8 @@ impl Replica {
 
     /// Runs `f` on the leader's planning input. `None` if this node does not lead.
     pub(super) fn with_plan_input<T>(&self, f: impl Fn(&PlanInput) -> T) -> Option<T> {
-        let (leading, consensus) = (self.leading.as_ref()?, self.seat.consensus()?);
+        let leading = self.leading.as_ref()?;
+        let consensus = self.seat.consensus()?;
         let caught_up = |member| consensus.is_caught_up(member);
         Some(f(&PlanInput {
             state: &self.state,

@@ -30,7 +30,8 @@ impl LeaderOutage {
 impl Replica {
     /// Posts that this manager has no leader, and later that it has one again.
     pub(super) fn notify_outage(&mut self) {
-        let (now, name) = (self.now.mono, &self.config.name);
+        let now = self.now.mono;
+        let name = &self.config.name;
         let is_wanted = self.seat.is_member() && !self.outbox.has_stopped() && !self.state.destroying;
         let Some(url) = self.state.settings.notify.as_ref().filter(|_| is_wanted && self.monitors.outage.notices.is_due(now)) else {
             return;
@@ -50,7 +51,8 @@ impl Replica {
 
     /// Called by the leader after each plan.
     pub(super) fn notify(&mut self) {
-        let (now, after_ms) = (self.now.mono, self.config.timings.notice_after_ms);
+        let now = self.now.mono;
+        let after_ms = self.config.timings.notice_after_ms;
         let wanted = self.state.settings.notify.is_some() && !self.state.destroying;
         let Some(leading) = &mut self.leading else { return };
         if !wanted {
@@ -97,7 +99,8 @@ impl Replica {
 
     /// Why the last notice could not be posted. The status shows this as a problem, but no notice is posted about it.
     pub(super) fn notices_fail(&self) -> Option<Problem> {
-        let (why, url) = (self.leading.as_ref()?.notices.failure()?, self.state.settings.notify.as_ref()?);
+        let why = self.leading.as_ref()?.notices.failure()?;
+        let url = self.state.settings.notify.as_ref()?;
         Some(Problem::NoticesFail { url: notice::shown(url), why: why.into() })
     }
 }

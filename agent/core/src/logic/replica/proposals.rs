@@ -31,7 +31,8 @@ pub(super) const NOT_YET: &str = "the upgrade must be finished first: run `disco
 
 impl Replica {
     pub(super) fn propose(&mut self, request: Option<RequestId>, fence: Option<u64>, command: Command) -> Result<(u64, u64), ProposeError> {
-        let (kind, raises) = (command.kind(), matches!(command, Command::KindsAllow(_)));
+        let kind = command.kind();
+        let raises = matches!(command, Command::KindsAllow(_));
         if kind > self.state.kinds_allowed() && !raises {
             return Err(ProposeError::NotYet);
         }
@@ -52,7 +53,8 @@ impl Replica {
             true => return Err(ProposeError::Raft(NotProposed::Full)),
         };
         let Some(consensus) = self.seat.consensus_mut() else { return Err(ProposeError::Raft(NotProposed::NotLeader)) };
-        let (term, size) = (consensus.term(), self.config.piece_bytes);
+        let term = consensus.term();
+        let size = self.config.piece_bytes;
         let is_cut = may_be_cut(&command) && self.state.allows(kinds::CAPACITY) && codec::encoded_len(&command) > size;
         let commands = if is_cut { into_pieces(&command, size) } else { vec![command] };
         let entries: Vec<_> =

@@ -133,9 +133,14 @@ impl Replica {
         let left_seat = node
             .member
             .filter(|seat| report.member.is_none() && node.seated && has_left_group(*seat, &self.state, &self.seat, self.leads_settled()));
-        let (reporter, round_trip_ms, wall_ms, tables) = (report.node, report.round_trip_ms, report.wall_ms, report.tables);
-        let (task_users, old_processes) = (report.task_users, report.old_processes.clone());
-        let (lacks_memory_controller, network_limits) = (report.lacks_memory_controller, report.network_limits.clone());
+        let reporter = report.node;
+        let round_trip_ms = report.round_trip_ms;
+        let wall_ms = report.wall_ms;
+        let tables = report.tables;
+        let task_users = report.task_users;
+        let old_processes = report.old_processes.clone();
+        let lacks_memory_controller = report.lacks_memory_controller;
+        let network_limits = report.network_limits.clone();
         let conditions = report.conditions.clone();
         let has_way_back = !report.unreached.contains(&self.config.address);
         // The node does not count as heard yet, because the plan would then let it delete its data.

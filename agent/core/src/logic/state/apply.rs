@@ -59,7 +59,8 @@ impl CommandOutcome {
 
     /// Creates a refusal with names or limits. Leaves them out if they quote more of the input than the state may remember.
     pub(super) fn because(reason: RefusalReason) -> CommandOutcome {
-        let (code, why) = (reason.refusal_code(), bounded(&reason.to_string(), REFUSAL_TEXT_BYTES_MAX));
+        let code = reason.refusal_code();
+        let why = bounded(&reason.to_string(), REFUSAL_TEXT_BYTES_MAX);
         let fits = disco_model::base::codec::encoded_len(&reason.coded()) <= REFUSAL_TEXT_BYTES_MAX;
         CommandOutcome::Refused { code, why, reason: fits.then(|| Box::new(reason)) }
     }

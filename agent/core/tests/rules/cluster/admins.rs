@@ -162,7 +162,8 @@ fn an_older_cluster_begins_the_list_with_its_upgrade_and_accepts_earlier_certifi
     assert_eq!(log.state.encode(), before, "members with an older build must have the same state");
     log.apply(Command::KindsAllow(KINDS_KNOWN));
 
-    let (lost, other) = (AdminId(0xabc), AdminId(0xdef));
+    let lost = AdminId(0xabc);
+    let other = AdminId(0xdef);
     assert_eq!((log.admits(&key(1), lost), log.admits(&key(2), other)), (Ok(()), Ok(())));
     assert_eq!(log.revoke(&lost.to_string(), false), "ok", "a certificate can be revoked by its id");
     assert_eq!((log.admits(&key(1), lost), log.admits(&key(2), other)), (Err(NotAdmitted::Revoked), Ok(())));

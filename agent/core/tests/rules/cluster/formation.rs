@@ -57,7 +57,8 @@ fn draw(rng: &mut Rng) -> Vec<Node> {
 
 /// Makes `asker` query the other nodes in turn. Returns what `asker` learned (`None` if a node admitted it) and the time when it finished.
 fn ask_others(nodes: &mut [Node], asker: usize, rng: &mut Rng) -> (Option<SeedSearchResult>, u64) {
-    let (mut seen, mut now) = (SeedSearchResult::default(), nodes[asker].due);
+    let mut seen = SeedSearchResult::default();
+    let mut now = nodes[asker].due;
     for other in (0..nodes.len()).filter(|other| *other != asker) {
         now += rng.between(ASK_MS.0, ASK_MS.1);
         let lost = &mut nodes[asker].lost[other];

@@ -398,7 +398,8 @@ fn each_service_has_a_user_of_its_own_and_keeps_it() {
     let set =
         |log: &mut Log, name: &str| assert_eq!(log.apply(Command::ServiceSet { name: name.into(), spec: spec() }), CommandOutcome::Done);
     ["web", "db"].into_iter().for_each(|name| set(&mut log, name));
-    let (web, db) = (log.state.user_of("web").expect("the service has a user"), log.state.user_of("db").expect("the service has a user"));
+    let web = log.state.user_of("web").expect("the service has a user");
+    let db = log.state.user_of("db").expect("the service has a user");
     assert!(web != db && USER_NUMBERS.contains(&web) && USER_NUMBERS.contains(&db), "{web} {db}");
     log.apply(Command::ServiceRemove("web".into()));
     set(&mut log, "api");

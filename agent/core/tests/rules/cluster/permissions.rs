@@ -135,7 +135,8 @@ fn a_request_may_contain_only_commands_that_its_sender_is_allowed_to_send() {
         (Principal::Joiner, &[]),
     ];
     for command in commands() {
-        let (name, op) = (name(&command), WriteOp::Command(command));
+        let name = name(&command);
+        let op = WriteOp::Command(command);
         for (sender, allowed) in &senders {
             assert_eq!(is_denied(sender, &op), !allowed.contains(&name.as_str()), "{sender:?} {name}");
         }
@@ -167,7 +168,8 @@ fn only_administrators_may_send_requests_that_the_leader_turns_into_commands() {
 #[test]
 fn a_member_that_is_behind_admits_the_administrators_of_the_newest_answer() {
     let mut world = World::new();
-    let (own, applied) = (world.authorities.clone(), world.replica.applied());
+    let own = world.authorities.clone();
+    let applied = world.replica.applied();
     let newer = TrustedCas { admins: Some(AdminAccess { unlisted: true, ..AdminAccess::default() }), ..own.clone() };
     assert_ne!(own, newer);
     let answer = |index: u64, authorities: &TrustedCas| Input::ReportAnswered {

@@ -39,7 +39,8 @@ impl Play {
 #[test]
 fn a_node_gets_its_first_seat_only_after_the_leader_has_called_it() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None)], &[1], &[]);
-    let (heard, seat) = (NOW.mono, Decision::Propose(Command::MemberAssign(NodeId(2))));
+    let heard = NOW.mono;
+    let seat = Decision::Propose(Command::MemberAssign(NodeId(2)));
     play.observed = LeaderObservations::new(0);
     play.observed.described(&[], &[], NOW.mono);
     play.observed.hear(NodeId(2), heard);

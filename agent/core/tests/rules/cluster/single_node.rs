@@ -106,8 +106,11 @@ fn a_new_leader_decides_about_a_join_only_when_its_state_is_up_to_date() {
     let secret = token.rsplit('-').next().expect("the secret is the token's last part");
     let token = PresentedToken::new(secret, disco_core::logic::token::key_of(secret));
     let public_key = vec![2; 32];
-    let (id, name, address) = (NodeId(2), "n2".into(), "127.0.0.1:2".into());
-    let (labels, instance) = (BTreeMap::new(), None);
+    let id = NodeId(2);
+    let name = "n2".into();
+    let address = "127.0.0.1:2".into();
+    let labels = BTreeMap::new();
+    let instance = None;
     let node = JoiningNode { id, name, address, public_key, cpus: 1, memory: 1, labels, instance, commands_known: KINDS_KNOWN };
 
     // Restart from a disk that contains the log entry for the token, but no record that the entry is committed. Make the disk slow, so that

@@ -148,7 +148,8 @@ fn a_clock_that_was_300_days_ahead_does_not_stop_the_clusters_time() {
     assert!(matches!(late, Answer::Refused { code: "token_expired", .. }), "{late:?}");
 
     world.advance(SET_BACK_AFTER_MS + 2_000);
-    let (stamp, wall) = (world.replica.state().stamp_ms, world.now.wall);
+    let stamp = world.replica.state().stamp_ms;
+    let wall = world.now.wall;
     assert!(stamp <= wall, "{stamp} is after {wall}");
     assert!(world.replica.state().events.iter().all(|event| event.at_ms <= wall), "no event may be in the future");
     let late = join(&mut world, &secret, 2);

@@ -4,7 +4,8 @@ use disco_model::network::certificate::{AcmeAccount, CertificateChange};
 
 pub fn certificate_changes() -> [(&'static str, CertificateChange); 8] {
     use CertificateChange::*;
-    let (name, url) = ("example.org".to_owned(), "https://ca.example/order/1".to_owned());
+    let name = "example.org".to_owned();
+    let url = "https://ca.example/order/1".to_owned();
     let changes = [
         Account(AcmeAccount { thumbprint: "t".into(), key: vec![1] }),
         Ordered { name: name.clone(), authority: "https://ca.example/dir".into(), url: url.clone(), key: vec![2] },

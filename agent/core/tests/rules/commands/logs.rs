@@ -50,7 +50,8 @@ fn replay(file: &str, text: &str) -> BTreeSet<&'static str> {
     for (number, line) in lines.enumerate() {
         let parts: Vec<&str> = line.split(' ').collect();
         let [term, entry, digest] = parts[..] else { panic!("{file}: expected three words on the line, found: {line}") };
-        let (index, term) = (number as u64 + 2, term.parse().expect("a term is a number"));
+        let index = number as u64 + 2;
+        let term = term.parse().expect("a term is a number");
         let what = match entry.strip_prefix("members:") {
             Some(members) => {
                 state.seats_taken(|MemberId(member)| members.split(',').any(|m| m == member.to_string()));

@@ -140,7 +140,8 @@ impl Source {
 
     fn add_folder(&mut self, folder: &Path) {
         for entry in fs::read_dir(folder).expect("the source can be read").flatten() {
-            let (path, name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let name = entry.file_name();
             if ["tests", "tests.rs", "target"].iter().any(|skipped| name == *skipped) {
                 continue;
             } else if path.is_dir() {
@@ -154,7 +155,10 @@ impl Source {
     }
 
     fn add_file(&mut self, path: &str, text: &str, is_logic: bool) {
-        let (before, mut numbers, mut start, mut next) = (self.members.len(), 0, 0, 0);
+        let before = self.members.len();
+        let mut numbers = 0;
+        let mut start = 0;
+        let mut next = 0;
         for line in text.split_inclusive('\n') {
             next += line.len();
             let line = line.trim_start();
@@ -183,7 +187,8 @@ impl Source {
 
     /// The types that the log and the state contain.
     fn replicated(&self) -> BTreeSet<&str> {
-        let (mut found, mut next) = (BTreeSet::new(), vec!["Proposal", "State"]);
+        let mut found = BTreeSet::new();
+        let mut next = vec!["Proposal", "State"];
         while let Some(name) = next.pop() {
             if let Some(uses) = self.uses.get(name).filter(|_| found.insert(name)) {
                 next.extend(uses.iter().map(String::as_str));

@@ -417,7 +417,8 @@ fn token(role: Role) -> Command {
 /// A token with all fields that kind 6 added.
 fn labelled_token() -> Command {
     let labels = Some(BTreeMap::from([("zone".into(), Some("text".into()))]));
-    let (hash, key) = (Vec::new(), Some(TokenKey(vec![7; 4])));
+    let hash = Vec::new();
+    let key = Some(TokenKey(vec![7; 4]));
     Command::TokenCreate { id: "t1".into(), hash, role: Role::Worker, ttl_ms: 3_600_000, uses: 2, labels, key }
 }
 
@@ -478,7 +479,8 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         restore_after_ms: Some(60_000),
     };
     let bucket = Some(Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() });
-    let (sizes, disks) = ([("data".into(), 1 << 30)].into(), [("more".into(), 10)].into());
+    let sizes = [("data".into(), 1 << 30)].into();
+    let disks = [("more".into(), 10)].into();
     let backups = Some(Box::new(BackupOptions {
         volumes: [("data".into(), backup)].into(),
         bucket,

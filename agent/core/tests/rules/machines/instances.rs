@@ -134,7 +134,9 @@ fn the_provider_is_asked_about_machines_of_silent_nodes() {
 }
 
 fn running(id: &str, operation: OperationId, address: &str) -> InstanceObservation {
-    let (id, address, state) = (id.into(), address.into(), InstanceState::Running);
+    let id = id.into();
+    let address = address.into();
+    let state = InstanceState::Running;
     InstanceObservation { id, operation: Some(operation), address, state, public_address: String::new(), memory: None, zone: None }
 }
 
@@ -174,7 +176,8 @@ fn an_hour_with_a_silent_node_takes_few_requests_and_the_first_list_comes_soon()
 #[test]
 fn of_two_machines_of_one_launch_the_one_that_has_not_joined_is_ended() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[2]);
-    let (operation, joined) = (play.instance(2).operation, play.state.nodes[&NodeId(2)].address.clone());
+    let operation = play.instance(2).operation;
+    let joined = play.state.nodes[&NodeId(2)].address.clone();
     let listed = |play: &mut Play, node_address: Option<&String>| {
         let known = RecordedInstance { operation, id: play.instance(2).id.clone(), expected: true, node_address: node_address.cloned() };
         play.observed.described(&[running("i-2", operation, "10.9.9.9:5080"), running("i-twin", operation, &joined)], &[known], NOW.mono);

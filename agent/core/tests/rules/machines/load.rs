@@ -194,7 +194,8 @@ fn a_draining_machine_is_taken_back_for_new_tasks_or_by_a_person() {
 
 #[test]
 fn a_running_job_keeps_its_machine() {
-    let (mut cluster, mut job) = (machines(1), spec("a", 3));
+    let mut cluster = machines(1);
+    let mut job = spec("a", 3);
     job.restart.policy = RestartPolicy::Never;
     cluster.run("job", job);
     wait(&mut cluster, 200);

@@ -142,7 +142,8 @@ fn the_range_avoids_nodes_and_external_services_until_a_task_uses_it() {
 
 #[test]
 fn a_restored_cluster_chooses_a_range_for_its_own_nodes() {
-    let (mut old, mut new) = (Cluster::new(1), Cluster::new(1));
+    let mut old = Cluster::new(1);
+    let mut new = Cluster::new(1);
     old.run("web", container("a", 1));
     move_node(&mut new, "10.77.0.5:5080");
     new.state.restore(NodeId(1), ClusterBackup::new(old.state, old.index, 0, SecretValue::new(Vec::new())), 1);
@@ -177,7 +178,8 @@ fn a_full_range_is_a_problem_and_blocks_come_back_oldest_first_once_their_tasks_
     cluster.run("old", container("a", 1));
     add_services(&mut cluster, 3967);
     assert_eq!(["web", "s3965", "s3966"].map(|name| blocks(&cluster, name).len()), [1, 1, 0]);
-    let (task, of_old) = (cluster.newest("old").number, blocks(&cluster, "old"));
+    let task = cluster.newest("old").number;
+    let of_old = blocks(&cluster, "old");
     cluster.apply(Command::ServiceRemove("old".into()));
     cluster.apply(Command::ServiceScale { name: "s3966".into(), replicas: 1 });
     let problems = cluster.problems();

@@ -226,7 +226,8 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
         source.clone()
     };
     let source = set(&mut world, "first");
-    let (from_ms, until_ms) = (world.now.wall, world.now.wall + 90 * 24 * HOUR_MS);
+    let from_ms = world.now.wall;
+    let until_ms = world.now.wall + 90 * 24 * HOUR_MS;
     let brought = |source| CertificateResult::Brought { source, chain: "chain".into(), key: key("its key"), from_ms, until_ms };
     world.certified(brought(source));
     let view = world.certificates().remove(0);
@@ -248,7 +249,8 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
 #[test]
 fn orders_against_the_check_begin_soon_stay_rare_and_do_not_delay_a_corrected_record() {
     let mut world = world(&[NAME]);
-    let (begun, mut minutes) = (world.now.mono, Vec::new());
+    let begun = world.now.mono;
+    let mut minutes = Vec::new();
     while world.now.mono < begun + 2 * HOUR_MS {
         match &world.certificate_call {
             Some((_, CertificateCall::Order { insists: true, .. })) => {

@@ -84,7 +84,8 @@ fn the_nodes_without_a_task_of_a_service_open_its_public_ports() {
         ServiceSpec { ports: vec![port(80, Some(8080), false), port(53, Some(53), true), port(81, None, false)], ..spec("a", 1) },
     );
     cluster.settle();
-    let (here, other) = (cluster.state.links_of(NodeId(1)), cluster.state.links_of(NodeId(2)));
+    let here = cluster.state.links_of(NodeId(1));
+    let other = cluster.state.links_of(NodeId(2));
     assert_eq!(
         (here.published, other.published),
         (vec![], vec![PublishedPort { public: 8080, target: "page".into(), port: 80, udp: false, at: None }])

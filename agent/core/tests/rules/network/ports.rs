@@ -70,7 +70,8 @@ fn a_public_port_has_one_owner() {
 fn a_node_leaves_a_port_to_its_machines_program_until_a_person_asks() {
     let mut cluster = rented();
     cluster.run("git", with(&[port(22)]));
-    let (task, published) = (cluster.newest("git"), PublishedPort::of("git", &port(22)).expect("it is public"));
+    let task = cluster.newest("git");
+    let published = PublishedPort::of("git", &port(22)).expect("it is public");
     let other = NodeId(3 - task.node.0);
     let opens = |cluster: &Cluster| [cluster.state.links_of(other).published.len(), cluster.state.links_of(other).published_6.len()];
     assert_eq!((opens(&cluster), &cluster.state.links_of(task.node).published_6[..]), ([1, 1], &[published.clone()][..]));

@@ -81,7 +81,8 @@ fn all_nodes_serve_public_names_unless_some_have_the_label() {
     assert!(routes(&cluster, 1).is_empty(), "expected no routes while no service is public");
     cluster.set("web", public(&["example.org", "www.example.org"], None));
     let served = routes(&cluster, 2);
-    let (first, second) = (&served[0], &served[1]);
+    let first = &served[0];
+    let second = &served[1];
     assert_eq!((first.service.as_str(), first.port, &first.redirect, &first.logins), ("web", 8080, &None, &None));
     assert_eq!(second.redirect.as_ref(), Some(&first.name));
     cluster.label(3, "ingress", "yes");

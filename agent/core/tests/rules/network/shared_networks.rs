@@ -22,7 +22,8 @@ pub fn guest(owner: &str) -> ServiceSpec {
 /// The node on which `app` runs in the network of `vpn`.
 #[track_caller]
 fn together(cluster: &Cluster) -> NodeId {
-    let (app, vpn) = (cluster.newest("app"), cluster.newest("vpn"));
+    let app = cluster.newest("app");
+    let vpn = cluster.newest("vpn");
     let order = cluster.state.orders_of(vpn.node).into_iter().find(|order| order.number == app.number).expect("both have one node");
     assert_eq!((order.joins, order.address, cluster.tasks("app").len()), (Some(vpn.number), None, 1));
     vpn.node

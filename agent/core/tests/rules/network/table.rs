@@ -129,7 +129,8 @@ fn a_lost_task_keeps_its_seat_and_its_address_leads_to_its_successor() {
     assert!(table_at(&cluster, "web").peers[&lost.node].is_lost);
     assert_eq!((db(&cluster).seats[0].is_direct, db(&cluster).takers.pop()), (true, lost.address));
     cluster.lose(lost.node);
-    let (db, next) = (db(&cluster), Vec::from_iter(cluster.newest("db").address));
+    let db = db(&cluster);
+    let next = Vec::from_iter(cluster.newest("db").address);
     assert!(db.seats.iter().map(|seat| (seat.is_direct, seat.runs)).eq([(false, false), (true, true)]), "{db:?}");
     assert_eq!((&db.takers, &db.answers), (&next, &next));
     cluster.run("db", container("a", 1));
@@ -156,7 +157,8 @@ fn a_link_replaces_a_container_only_for_a_new_or_changed_variable() {
         },
     };
     for compose in [false, true] {
-        let (mut cluster, mut web) = (pair(container("a", 1)), calling("db", container("a", 1)));
+        let mut cluster = pair(container("a", 1));
+        let mut web = calling("db", container("a", 1));
         web.container.iter_mut().for_each(|container| container.surroundings.get_or_insert_default().compose = compose);
         cluster.run("web", web);
         for (command, is_kept, is_allowed) in [

@@ -28,7 +28,8 @@ fn mixed() -> Cluster {
 }
 
 fn push(cluster: &mut Cluster, name: &str, number: u8, architectures: &[&str]) -> ServiceSpec {
-    let (digest, architectures) = (Digest::new([number; 32]), Some(architectures.iter().map(ToString::to_string).collect()));
+    let digest = Digest::new([number; 32]);
+    let architectures = Some(architectures.iter().map(ToString::to_string).collect());
     assert_eq!(cluster.apply(Command::ImageSet { name: name.into(), digest, bytes: 1, architectures }), CommandOutcome::Done);
     ServiceSpec { container: Some(ContainerSpec::new(Image { name: name.into(), digest: Some(digest) }).into()), ..spec("app", 2) }
 }

@@ -76,7 +76,8 @@ pub fn draft(world: &World) -> VersionDraft {
 /// The error of the plan.
 fn plan(world: &mut World, principal: &Principal, project: &ProjectName, of: PlanSubject, declaration: &Declaration) -> String {
     world.asked += 1;
-    let (ticket, request) = (RequestTicket(world.asked), Request::Plan { project: project.clone(), of });
+    let ticket = RequestTicket(world.asked);
+    let request = Request::Plan { project: project.clone(), of };
     world.input(Input::Request { ticket, principal: principal.clone(), request });
     run_scripts(world, declaration);
     match world.answers.remove(&ticket.0) {
@@ -153,7 +154,8 @@ fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_ap
         (public("example.org/login"), "projects"),
     ];
     for (spec, needed) in table {
-        let (mut world, project) = (World::new(), blog());
+        let mut world = World::new();
+        let project = blog();
         assert_eq!(apply(&mut world, &Principal::Admin, &ProjectName::FIRST, &web(public("example.org"))), "");
         let others = ["run", "processes", "node", "projects", "cluster"].map(|word| if word == needed { "" } else { word }).join(",");
         let lacking = deployer(&project, if needed.is_empty() { "" } else { &others });
@@ -175,7 +177,8 @@ fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_ap
 
 #[test]
 fn the_cluster_itself_needs_a_permission_and_a_disk_an_administrator() {
-    let (mut world, first) = (World::new(), ProjectName::FIRST);
+    let mut world = World::new();
+    let first = ProjectName::FIRST;
     let nodes = |max| Declaration { settings: SettingsChange { max_nodes: Some(max), ..Default::default() }, ..Declaration::default() };
     let with = |backups: BackupOptions| Declaration { backups: Some(backups.into()), ..nodes(9) };
     let bucket = Bucket { path: "copies".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "key".into() };
@@ -197,7 +200,8 @@ fn the_cluster_itself_needs_a_permission_and_a_disk_an_administrator() {
 
 #[test]
 fn modules_have_the_rights_of_their_certificate_however_they_are_sent() {
-    let (mut world, project) = (World::new(), blog());
+    let mut world = World::new();
+    let project = blog();
     for (principal, rights) in [(deployer(&project, "node"), Permissions::parse("node")), (Principal::Admin, None)] {
         let change = ProjectChange::ModulesPut(draft(&world).files);
         world.ask(principal, WriteOp::Command(Command::Project { project: project.clone(), change }));
@@ -209,7 +213,8 @@ fn modules_have_the_rights_of_their_certificate_however_they_are_sent() {
 
 #[test]
 fn a_rollback_gains_no_rights_and_takes_none_from_the_stored_version() {
-    let (mut world, project) = (World::new(), blog());
+    let mut world = World::new();
+    let project = blog();
     let limited = deployer(&project, "");
     let back = |change| WriteOp::Command(Command::Project { project: blog(), change });
     assert_eq!(apply(&mut world, &Principal::Admin, &project, &web(privileged())), "");
@@ -230,7 +235,8 @@ fn a_rollback_gains_no_rights_and_takes_none_from_the_stored_version() {
 
 #[test]
 fn an_administrator_can_return_from_more_rights_to_the_version_of_a_deploy_certificate() {
-    let (mut world, project) = (World::new(), blog());
+    let mut world = World::new();
+    let project = blog();
     assert_eq!(apply(&mut world, &deployer(&project, ""), &project, &web(ordinary())), "");
     assert_eq!(apply(&mut world, &Principal::Admin, &project, &web(privileged())), "");
     assert_eq!(plan(&mut world, &Principal::Admin, &project, PlanSubject::Rollback(None), &web(ordinary())), "");
@@ -241,8 +247,10 @@ fn an_administrator_can_return_from_more_rights_to_the_version_of_a_deploy_certi
 
 #[test]
 fn a_service_cannot_be_brought_back_to_rights_that_an_administrator_gave_it() {
-    let (mut world, project) = (World::new(), blog());
-    let (limited, back) = (deployer(&project, ""), || Command::ServiceRollback("blog/web".into()));
+    let mut world = World::new();
+    let project = blog();
+    let limited = deployer(&project, "");
+    let back = || Command::ServiceRollback("blog/web".into());
     // Without tasks, each version is complete at once.
     let idle = |spec| web(ServiceSpec { replicas: Replicas::Count(0), ..spec });
     assert_eq!(apply(&mut world, &Principal::Admin, &project, &idle(privileged())), "");
@@ -263,7 +271,8 @@ fn another_project_uses_the_role_of_the_nodes_only_for_the_bucket_of_the_first_o
         Declaration { backups: Some(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }.into()), ..Declaration::default() }
     };
     assert_eq!(with("own").kind(), 8, "earlier releases refuse a bucket without a key");
-    let (mut world, plain) = (World::new(), deployer(&blog(), ""));
+    let mut world = World::new();
+    let plain = deployer(&blog(), "");
     assert!(apply(&mut world, &plain, &blog(), &with("other")).contains("needs the cluster's bucket"));
     assert_eq!(apply(&mut world, &Principal::Admin, &ProjectName::FIRST, &with("own")), "");
     assert_eq!(apply(&mut world, &plain, &blog(), &with("other")), "");
@@ -273,7 +282,8 @@ fn another_project_uses_the_role_of_the_nodes_only_for_the_bucket_of_the_first_o
 
 #[test]
 fn sharing_the_network_of_a_task_needs_the_permissions_of_that_task() {
-    let (mut world, project) = (World::new(), blog());
+    let mut world = World::new();
+    let project = blog();
     let linked = ServiceSpec { links: Some([("db".into(), "shop/db".into())].into()), command: vec!["a".into()], ..ordinary() };
     assert_eq!(apply(&mut world, &Principal::Admin, &project, &web(linked)), "");
     let mut declaration = web(ordinary());

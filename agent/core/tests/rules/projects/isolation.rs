@@ -231,7 +231,8 @@ fn only_an_administrator_may_plan_a_new_or_larger_disk() {
     apply(&mut world, "blog", "one", with_disks(&[("db", 10)]));
     let mut plan = |principal: Principal, disks: &[(&str, u32)]| {
         world.asked += 1;
-        let (ticket, request) = (RequestTicket(world.asked), Request::Plan { project: project("blog"), of: modules("two").into() });
+        let ticket = RequestTicket(world.asked);
+        let request = Request::Plan { project: project("blog"), of: modules("two").into() };
         world.input(Input::Request { ticket, principal, request });
         world.answer(Ok(with_disks(disks)));
         let Some(Answer::Planned(plan)) = world.answers.remove(&ticket.0) else { panic!("expected a plan") };

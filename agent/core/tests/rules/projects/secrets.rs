@@ -26,7 +26,9 @@ fn with_secret(program: &str) -> ServiceSpec {
 }
 
 fn set_in(world: &mut World, project: &ProjectName, name: &str, value: &str) -> Answer {
-    let (project, name, value) = (project.clone(), name.into(), SecretValue::new(value.into()));
+    let project = project.clone();
+    let name = name.into();
+    let value = SecretValue::new(value.into());
     world.ask(Principal::Admin, WriteOp::SecretSet { project, name, value })
 }
 
@@ -63,7 +65,8 @@ fn a_service_waits_for_its_secret_and_a_new_value_replaces_its_tasks() {
     let problem = "service web: 0 of 2 tasks run: the secret `db` is not set: `disco secret set db`";
     assert_eq!((world.programs().len(), world.status(Query::Status).problem_texts()), (0, vec![problem.to_owned()]));
 
-    let (first, second) = (format!("{PLAIN}1"), format!("{PLAIN}2"));
+    let first = format!("{PLAIN}1");
+    let second = format!("{PLAIN}2");
     set(&mut world, "db", &first);
     world.advance(3_000);
     assert_eq!(passwords(&world), [&first, &first]);

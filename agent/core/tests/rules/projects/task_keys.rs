@@ -13,7 +13,8 @@ use disco_model::{
 #[test]
 fn a_task_gets_the_declared_access_to_the_keys_of_its_project_and_only_through_its_node() {
     for keys in [None, Some(KeyAccess::Read), Some(KeyAccess::Write)] {
-        let (mut world, mut spec) = (World::new(), ordinary());
+        let mut world = World::new();
+        let mut spec = ordinary();
         spec.container.as_mut().expect("it has one").surroundings = Some(ContainerOptions { keys, ..ContainerOptions::default() }.into());
         assert_eq!(apply(&mut world, &Principal::Admin, &blog(), &web(spec)), "");
         world.advance(2_000);

@@ -305,7 +305,9 @@ fn proposal(command: Command) -> Proposal {
 fn pieces_take_effect_only_if_all_of_them_follow_each_other() {
     let whole = codec::encode(&Command::ModulesPut(draft("some text", &[]).files));
     let piece = |from: usize, to: usize| Command::Piece { at: from as u64, bytes: whole[from..to].into(), is_last: to == whole.len() };
-    let (a, b, c) = (piece(0, 5), piece(5, 10), piece(10, whole.len()));
+    let a = piece(0, 5);
+    let b = piece(5, 10);
+    let c = piece(10, whole.len());
     let other = Command::StateCheck;
     for (log, versions) in
         [(vec![&a, &b, &c], 1), (vec![&a, &b, &a, &b, &c], 1), (vec![&a, &b, &other, &c], 0), (vec![&a, &c], 0), (vec![&b, &c], 0)]

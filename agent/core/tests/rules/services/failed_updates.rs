@@ -144,7 +144,9 @@ fn a_version_that_was_overtaken_is_nothing_to_go_back_to() {
 
 #[test]
 fn a_version_stays_if_it_only_waits_or_adds_or_refuses_rollbacks() {
-    let (web, mut stays, mut large) = (container("a", 1), container("broken", 1), container("b", 1));
+    let web = container("a", 1);
+    let mut stays = container("broken", 1);
+    let mut large = container("b", 1);
     (stays.update.written_rollback, large.memory) = (Some(false), Some(1 << 40));
     for services in [[("web", &stays), ("new", &web)], [("web", &large), ("new", &web)], [("web", &web), ("new", &container("broken", 1))]]
     {
@@ -176,7 +178,8 @@ fn no_worker_starts_new_code_before_its_migration_has_succeeded() {
 #[test]
 fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
     let failed = |nodes, written_rollback| {
-        let (mut site, mut broken) = (Site::new(nodes), database("broken"));
+        let mut site = Site::new(nodes);
+        let mut broken = database("broken");
         (broken.update.written_rollback, broken.update.rollback) = (written_rollback, written_rollback == Some(true));
         site.apply(&[("db", &database("a"))]);
         site.apply(&[("db", &broken)]);
@@ -231,7 +234,8 @@ fn a_healthy_service_keeps_the_new_image_that_has_run_on_its_volume() {
 
 #[test]
 fn a_service_that_has_not_run_yet_stays_with_the_image_that_has_changed_their_volume() {
-    let (mut site, idle) = (Site::new(1), |program| ServiceSpec { replicas: Replicas::Count(0), ..database(program) });
+    let mut site = Site::new(1);
+    let idle = |program| ServiceSpec { replicas: Replicas::Count(0), ..database(program) };
     site.apply(&[("db", &database("a")), ("job", &idle("a"))]);
     site.apply(&[("db", &database("broken")), ("job", &idle("broken"))]);
     assert!(site.problem("service job does not go back").is_some(), "{:?}", site.cluster.problems());
@@ -245,8 +249,8 @@ fn a_service_that_has_not_run_yet_stays_with_the_image_that_has_changed_their_vo
 #[test]
 fn a_wrong_secret_is_taken_back_and_a_retry_starts_first() {
     for stays in [false, true] {
-        let (mut site, mut web) =
-            (Site::new(1), ServiceSpec { env_secrets: Some([("KEY".into(), "key".into())].into()), ..container("a", 1) });
+        let mut site = Site::new(1);
+        let mut web = ServiceSpec { env_secrets: Some([("KEY".into(), "key".into())].into()), ..container("a", 1) };
         web.update.written_rollback = stays.then_some(false);
         site.set_secret(1);
         site.apply(&[("web", &web)]);

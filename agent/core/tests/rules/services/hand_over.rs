@@ -65,7 +65,8 @@ fn a_restart_stops_each_container_and_continues_it_on_its_node() {
             cluster.report(number, TaskState::Exited, 0, "");
             assert!(matches!(cluster.plan()[..], [Command::TaskPlace { node, .. }] if node == old.node));
             let new = wanted(&cluster, "web").pop().expect("it was placed");
-            let (new_order, host) = (order(&cluster, &new), old.host.or(Some(number.0)));
+            let new_order = order(&cluster, &new);
+            let host = old.host.or(Some(number.0));
             assert_eq!((new_order.follows, new_order.host), (vec![(number, HandOver::All)], host));
             assert_eq!(cluster.plan(), [], "the old task's files stay until the new one has them");
             cluster.report(new.number, TaskState::Running, 0, "");

@@ -8,7 +8,9 @@ use disco_model::{
 
 #[test]
 fn the_three_definitions_of_healthy_differ_for_lost_nodes_and_paused_tasks() {
-    let (here, lost, removed) = (Some(NodeState::Ready), Some(NodeState::Lost), None);
+    let here = Some(NodeState::Ready);
+    let lost = Some(NodeState::Lost);
+    let removed = None;
     // is_up, is_up_on, is_healthy
     let cases = [
         (TaskState::Running, here, [true, true, true]),

@@ -41,7 +41,8 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         ..ServiceSpec::default()
     };
     let specs = BTreeMap::from([(1, with("app")), (2, with("nginx"))]);
-    let (name, roll) = ("web".to_owned(), Rollout::Done);
+    let name = "web".to_owned();
+    let roll = Rollout::Done;
     let web = ServiceRecord {
         name,
         version: 2,

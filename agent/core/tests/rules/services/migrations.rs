@@ -88,7 +88,8 @@ fn an_automatic_rollback_keeps_the_old_task_and_the_reason() {
     let mut next = web("b", 1);
     next.update.rollback = true;
     let mut cluster = migrating(next);
-    let (old, job) = (cluster.newest("web").number, cluster.newest(JOB).number);
+    let old = cluster.newest("web").number;
+    let job = cluster.newest(JOB).number;
     job_ends(&mut cluster, 1);
     let service = cluster.service("web");
     assert_eq!((cluster.newest("web").number, &service.roll, service.failed_migration), (old, &Rollout::Done, Some(job)));

@@ -28,7 +28,8 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
 
     let modules = BTreeMap::from([("cluster.js".to_owned(), "one".to_owned())]);
     world.ask(Principal::Admin, WriteOp::Command(Command::ModulesPut(modules)));
-    let (pushed, local_volumes) = (BTreeMap::from([("app:latest".into(), digest)]), Some(BTreeMap::new()));
+    let pushed = BTreeMap::from([("app:latest".into(), digest)]);
+    let local_volumes = Some(BTreeMap::new());
     let known = KnownImages { pushed, local_volumes, ..KnownImages::default() };
     assert_eq!(world.calls.front().expect("the script is called").1.images, known);
 
@@ -75,7 +76,10 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
         ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None, scope: None }],
         ..ServiceSpec::default()
     };
-    let (number, service, volumes, link_ports) = (TaskNumber(7), "web".into(), vec![], Default::default());
+    let number = TaskNumber(7);
+    let service = "web".into();
+    let volumes = vec![];
+    let link_ports = Default::default();
     let order = TaskOrder { number, service, version: 1, wanted: true, spec, volumes, link_ports, ..TaskOrder::default() };
     let orders = |index| NodeOrders { index, tasks: vec![order.clone()], ..NodeOrders::default() };
     assert_eq!([handle(answered(orders(101))), handle(answered(orders(102)))], [(None, false); 2]);

@@ -49,7 +49,8 @@ fn a_stopping_task_keeps_its_links() {
     let mut cluster = running(calling("db", spec("a", 1)));
     cluster.set("db", spec("a", 1));
     cluster.settle();
-    let (web, db) = (wanted(&cluster, "web")[0].clone(), wanted(&cluster, "db")[0].clone());
+    let web = wanted(&cluster, "web")[0].clone();
+    let db = wanted(&cluster, "db")[0].clone();
     assert_ne!(web.node, db.node);
     cluster.apply(Command::ServiceRemove("web".into()));
     for (state, links) in [(TaskState::Stopping, 1), (TaskState::Exited, 0)] {

@@ -44,7 +44,8 @@ fn visitors_wait_while_the_task_with_the_volume_drains_and_the_next_one_starts()
 #[test]
 fn two_tasks_write_to_a_volume_only_if_the_user_has_written_that() {
     for (shares_data, tasks) in [(None, 0), (Some(true), 2)] {
-        let (mut cluster, mut next) = (Cluster::new(2), with("b", &["data"]));
+        let mut cluster = Cluster::new(2);
+        let mut next = with("b", &["data"]);
         cluster.run("db", with("a", &["data"]));
         next.update.shares_data = shares_data;
         assert!(next.update.start_first);

@@ -108,7 +108,9 @@ fn a_daemon_without_a_manager_follows_its_stored_orders_after_a_while() {
     let orders = NodeOrders { index: 1, tasks, ..NodeOrders::default() };
     let peer = ManagerContact { node: NodeId(2), address: "127.0.0.1:2".into(), public_key: vec![2; 32] };
     let leader = Some((NodeId(2), "127.0.0.1:2".into()));
-    let (managers, removed, authorities) = (vec![peer], vec![], Default::default());
+    let managers = vec![peer];
+    let removed = vec![];
+    let authorities = Default::default();
     isolated.input(Input::ReportAnswered { leader, managers, removed, orders, authorities, leave_seat: None });
     assert_eq!(isolated.programs(), ["a", "a"]);
     assert_eq!(isolated.assignment.as_ref().map(|orders| orders.tasks.len()), Some(2), "the new orders are stored");
@@ -157,6 +159,7 @@ fn the_facts_are_the_status_without_the_explanations_of_the_plan() {
     );
     assert_eq!(status.services[0].unplaced.len(), 1);
     status.services[0].unplaced.clear();
-    let (problems, notes) = (vec![], vec![]);
+    let problems = vec![];
+    let notes = vec![];
     assert_eq!(world.status(Query::Facts), StatusView { problems, notes, ..status });
 }

@@ -304,7 +304,8 @@ fn an_unavailable_registry_does_not_end_a_task_for_good() {
         let mut contained = restarting(policy, Some(1));
         contained.spec.container = Some(Box::new(ContainerSpec::new(Image { name: "redis".into(), digest: None })));
         let mut supervisor = supervisor(vec![contained]);
-        let (mut now, mut waits) = (0, Vec::new());
+        let mut now = 0;
+        let mut waits = Vec::new();
         for _ in 0..9 {
             assert_eq!(calls(&mut supervisor, now), ["fetch redis for 1"]);
             supervisor.handle(FIRST, TaskEvent::NotFetched { why: "no answer".into() }, now);

@@ -130,7 +130,8 @@ fn data_is_named_until_it_is_copied_and_a_folder_is_copied_if_that_is_declared()
 #[test]
 fn copies_come_every_minute_where_the_pause_allows() {
     for (paused_ms, expected) in [(300, 60), (6_000, 30)] {
-        let (mut cluster, mut copies) = (every(Some(60_000)), 0_u32);
+        let mut cluster = every(Some(60_000));
+        let mut copies = 0_u32;
         for _ in 0..360 {
             cluster.advance(10_000);
             cluster.plan();

@@ -30,7 +30,8 @@ impl Play {
         loop {
             self.cluster.advance(1);
             self.cluster.settle();
-            let (state, now) = (&self.cluster.state, self.cluster.now.wall);
+            let state = &self.cluster.state;
+            let now = self.cluster.now.wall;
             let answer = match self.cluster.calls().into_iter().next() {
                 None => return,
                 Some(PlannedCall::DeleteVolume { number, .. }) => Forget(number),
@@ -67,7 +68,8 @@ impl Play {
     }
 
     fn step(&mut self, random: u64) {
-        let (name, node) = (self.name.clone(), NodeId(1 + random / 16 % 3));
+        let name = self.name.clone();
+        let node = NodeId(1 + random / 16 % 3);
         let aside =
             self.cluster.state.given_up_volumes().filter(|old| old.name == name && !old.is_over).last().map(|old| old.record.number);
         match (random % 10, self.cluster.state.volume(&name).map(|volume| volume.node), aside) {

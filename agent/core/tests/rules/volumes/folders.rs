@@ -32,7 +32,8 @@ struct Sent {
 
 /// Reads services like `a=./data b=/mnt:ro,./data`, as the leader would.
 fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
-    let (mut declaration, mut list) = (Declaration::default(), FileList::default());
+    let mut declaration = Declaration::default();
+    let mut list = FileList::default();
     for (name, mounts) in services.split(' ').filter_map(|service| service.split_once('=')) {
         let mut spec = with("a", &[]);
         for mount in mounts.split(',') {
@@ -94,7 +95,8 @@ fn the_plan_says_so_if_folders_of_different_nodes_overlap() {
 
 #[test]
 fn only_an_edit_restarts_a_service_and_an_agreement_holds_for_one_content() {
-    let (mut cluster, services) = (Cluster::new(1), "a=./data,./site:ro");
+    let mut cluster = Cluster::new(1);
+    let services = "a=./data,./site:ro";
     let overwrites = |cluster: &Cluster| {
         cluster.service("a").spec().container.as_ref().is_some_and(|c| c.mounts[0].part().is_some_and(|part| part.overwrite.is_some()))
     };
@@ -120,7 +122,8 @@ fn only_an_edit_restarts_a_service_and_an_agreement_holds_for_one_content() {
 fn a_volume_is_copied_into_the_one_around_it_after_its_tasks_have_ended() {
     let mut cluster = Cluster::new(2);
     apply(&mut cluster, "b=./data/media c=./data/media:ro", Sent::default());
-    let (b, c) = (wanted(&cluster, "b")[0].clone(), wanted(&cluster, "c")[0].clone());
+    let b = wanted(&cluster, "b")[0].clone();
+    let c = wanted(&cluster, "c")[0].clone();
     let services = "a=./data b=./data/media c=./data/media:ro";
     let plan = planned(&cluster, services, Sent::default());
     assert!(plan.contains("its files are copied to /media in the volume `data`"), "{plan}");

@@ -26,8 +26,8 @@ fn declare(cluster: &mut Cluster, times: [Option<u64>; 2]) {
     let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
     let options = times.map(|restore_after_ms| VolumeBackupOptions { restore_after_ms, ..NIGHTLY.clone() });
     let volumes = ["data".to_owned(), "more".to_owned()].into_iter().zip(options).collect();
-    let (services, backups) =
-        ([("db".to_owned(), with("a", &["data", "more"]))].into(), BackupOptions { volumes, ..BackupOptions::default() });
+    let services = [("db".to_owned(), with("a", &["data", "more"]))].into();
+    let backups = BackupOptions { volumes, ..BackupOptions::default() };
     let declaration = Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
     let declaration = Box::new(declaration.with_full_names(&ProjectName::FIRST));
     assert_eq!(cluster.apply(Command::Declare { version, declaration }), CommandOutcome::Done);

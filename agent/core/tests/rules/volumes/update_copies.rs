@@ -85,7 +85,8 @@ fn a_promised_copy_that_fails_stops_the_update_once() {
 
 #[test]
 fn without_a_copy_the_plan_says_why_and_the_update_goes_on() {
-    let (mut alone, mut large) = (with_db(), with_db());
+    let mut alone = with_db();
+    let mut large = with_db();
     [2, 3].into_iter().for_each(|node| alone.mark_lost(node));
     copy_of(&mut large, 11 << 30);
     large.mark_lost(2);
@@ -113,7 +114,8 @@ fn the_restart_of_a_stopped_update_tries_the_copy_again() {
 
 #[test]
 fn a_return_to_the_image_before_also_names_the_copy_from_that_time() {
-    let (mut cluster, mut last) = (with_db(), None);
+    let mut cluster = with_db();
+    let mut last = None;
     for image in ["b", "redis", "b"] {
         update(&mut cluster, image);
         complete(&mut cluster);

@@ -75,7 +75,8 @@ impl World {
     /// Whether a TLS handshake between these machines succeeds.
     pub fn believe_each_other(&self, from: Endpoint, to: Endpoint) -> bool {
         let (Endpoint::Host(from), Endpoint::Host(to)) = (from, to) else { return true };
-        let (caller, server) = (&self.machines[from].certificate_files, &self.machines[to].certificate_files);
+        let caller = &self.machines[from].certificate_files;
+        let server = &self.machines[to].certificate_files;
         // A joining node has no certificate yet, and checks the CA against its token.
         let strangers = caller.known.trusted.is_empty() || server.known.trusted.is_empty();
         strangers || caller.trusts(server.shown()) && server.trusts(caller.presented())
@@ -98,8 +99,10 @@ impl World {
     }
 
     pub fn report_certificates(&mut self, host: usize) {
-        let (files, life) = (&self.machines[host].certificate_files, self.machines[host].life);
-        let (certificate_status, wants) = (files.certificate_status(), files.wants_certificate());
+        let files = &self.machines[host].certificate_files;
+        let life = self.machines[host].life;
+        let certificate_status = files.certificate_status();
+        let wants = files.wants_certificate();
         self.at(self.now, Event::Tell { host, life: Some(life), input: Input::CertificateStatus(certificate_status) });
         if wants {
             self.later(SPREAD_MS, Event::Renew { host, life });
@@ -171,7 +174,8 @@ impl World {
         let op = match stage {
             Some(from) => WriteOp::Command(Command::CaAdvance { from, force: false }),
             None => {
-                let (ca, ca_key) = (self.rng.bytes(64), self.rng.bytes(48));
+                let ca = self.rng.bytes(64);
+                let ca_key = self.rng.bytes(48);
                 self.workload.ca_keys.push((ca.clone(), ca_key.clone()));
                 self.counts.add(Count::RotationsAsked);
                 self.change_admins();
@@ -202,7 +206,8 @@ impl World {
         let replica = self.replica(host)?;
         let state = replica.state();
         if let Some(rotation) = &state.rotation {
-            let (stage, waits) = (rotation.stage, state.ca_waits_for());
+            let stage = rotation.stage;
+            let waits = state.ca_waits_for();
             if waits.is_empty() && self.workload.admin_is_idle() {
                 self.workload.admin.todo.push_back(WriteOp::Command(Command::CaAdvance { from: stage, force: false }));
             }

@@ -68,7 +68,8 @@ pub fn perform(world: &mut World, fault: &str, words: &[&str]) {
     settle(world);
     world.forks = Forks { has_begun: true, crashes: has("crashes") };
     world.machines.iter_mut().for_each(|machine| machine.disk.aside.clear());
-    let (hosts, odd) = (world.hosts(), world.leader().expect("a cluster at rest has a leader"));
+    let hosts = world.hosts();
+    let odd = world.leader().expect("a cluster at rest has a leader");
     let first_event = state(world, odd).next_event;
     if fault == "fork" {
         fork(world, odd, &has)
@@ -104,7 +105,8 @@ pub fn perform(world: &mut World, fault: &str, words: &[&str]) {
 fn fork(world: &mut World, odd: usize, has: &dyn Fn(&str) -> bool) {
     let hosts = world.hosts();
     let others: Vec<usize> = hosts.iter().copied().filter(|host| *host != odd).collect();
-    let (absent, forgetful) = (others[0], others[1]);
+    let absent = others[0];
+    let forgetful = others[1];
     let backup = world.backup_of(forgetful);
     world.network.isolate(absent, &hosts);
     for _ in 0..if has("later-term") { 3 } else { u8::from(has("same-term")) } {

@@ -67,7 +67,8 @@ impl World {
     /// Sometimes requests a token for new guests. Returns true if it did.
     pub fn invite(&mut self) -> bool {
         let guests = &self.workload.guests;
-        let (nodes, ghosts) = (guests.nodes_left > 0, guests.ghosts_left > 0);
+        let nodes = guests.nodes_left > 0;
+        let ghosts = guests.ghosts_left > 0;
         if !(nodes || ghosts) || !self.rng.chance(200) {
             return false;
         }

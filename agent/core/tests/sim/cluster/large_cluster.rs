@@ -47,7 +47,8 @@ fn apply(world: &mut World, size: u32, program: &str) {
 }
 
 fn rest(world: &mut World, step: &str, nodes: u32, tasks: u32) {
-    let (began, really) = (world.now, Instant::now());
+    let began = world.now;
+    let really = Instant::now();
     loop {
         world.run_until(world.now + 1_000);
         let Some(missing) = world.missing() else { break };

@@ -59,7 +59,8 @@ struct Twin {
 
 impl World {
     pub fn backup_of(&self, host: usize) -> Backup {
-        let (disk, seeds) = (&self.machines[host].disk, self.machines[host].identity.seeds.clone());
+        let disk = &self.machines[host].disk;
+        let seeds = self.machines[host].identity.seeds.clone();
         Backup { store: disk.durable.clone(), keyring: disk.keyring.clone(), seeds }
     }
 

@@ -48,7 +48,8 @@ impl World {
     }
 
     fn try_to_recover(&mut self) -> Option<usize> {
-        let (mut hosts, mut survivors) = (Vec::new(), Vec::new());
+        let mut hosts = Vec::new();
+        let mut survivors = Vec::new();
         // If a survivor crashed in the middle of the recovery, wait until it runs again. The user knows that the survivor's machine is not
         // lost.
         if self.recovering.is_some_and(|host| !self.is_up(host)) {

@@ -118,7 +118,8 @@ pub fn play_in(world: &mut World) {
     let Some(host) = world.rng.pick(&up).copied().filter(|host| world.knows_leader(*host)) else { return };
     world.note(55, host as u64, || format!("n{host} can no longer be called"));
     world.network.hidden.insert(host);
-    let (end, mut calm) = (world.now + WITHOUT_WITHIN_MS, 0);
+    let end = world.now + WITHOUT_WITHIN_MS;
+    let mut calm = 0;
     while calm < 4 {
         world.run_until(world.now + LOOK_EVERY_MS);
         let missing = world.missing().or_else(|| is_green(world, host).then(|| "the status names no problem".to_owned()));

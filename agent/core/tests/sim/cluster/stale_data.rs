@@ -106,7 +106,8 @@ pub fn removed_members_return(world: &mut World) {
     let Some(leader) = world.leader() else { return };
     let removed = world.replica(leader).expect("a leader runs").state().removed.clone();
     let hosts: Vec<usize> = removed.iter().filter_map(|node| world.host_of(*node)).filter(|host| !world.is_up(*host)).collect();
-    let (cluster, is_cut_off) = (world.hosts().into_iter().filter(|host| world.is_up(*host)).collect::<Vec<_>>(), world.rng.chance(400));
+    let cluster = world.hosts().into_iter().filter(|host| world.is_up(*host)).collect::<Vec<_>>();
+    let is_cut_off = world.rng.chance(400);
     let mut back = Vec::new();
     for host in hosts {
         if let Some(backup) = world.usable_backup(host).filter(|_| world.machines[host].disk.durable.member.is_none()) {

@@ -123,7 +123,8 @@ impl World {
 
     /// Checks that time stamps advance, and that they jump ahead only to a time shown by the clocks of most voters.
     fn check_stamp(&mut self, entry: &Proposal) {
-        let (stamp, now) = (entry.stamp_ms, self.now);
+        let stamp = entry.stamp_ms;
+        let now = self.now;
         let leader = self.leader().and_then(|leader| self.consensus(leader));
         // An entry of an earlier leader may be committed much later.
         let is_late = leader.is_none_or(|leader| leader.term() != entry.term);
@@ -157,7 +158,8 @@ impl World {
         if !self.keeps_time(leader) {
             return None;
         }
-        let (stamp, right) = (self.replica(leader)?.state().stamp_ms, wall(self.now, 0));
+        let stamp = self.replica(leader)?.state().stamp_ms;
+        let right = wall(self.now, 0);
         let all_right = self.machines.iter().all(|machine| machine.skew_ms == 0);
         (all_right && stamp > right + SAME_MS).then(|| format!("the cluster's time is {} s ahead of all clocks", (stamp - right) / 1000))
     }

@@ -68,7 +68,8 @@ impl World {
     /// outdated.
     pub fn upgrade_named_nodes(&mut self) {
         let Some(node) = self.leader().and_then(|leader| outdated(self.replica(leader)?.state())) else { return };
-        let (words, host) = (format!("node {} runs an older program", node.name), self.host_of(node.id));
+        let words = format!("node {} runs an older program", node.name);
+        let host = self.host_of(node.id);
         if let (Some(leader), Some(host)) = (self.leader(), host)
             && names(self, leader, &words)
         {

@@ -202,7 +202,8 @@ fn may_end(before: &Before, after: &State, entry: &Entry, exact: bool) {
         None => ("not there yet", instance.launched_ms),
     };
     let lost = node.as_ref().is_none_or(|node| matches!(node.state, NodeState::Lost | NodeState::Joining));
-    let (machines, desired) = (before.wanted.len(), before.desired);
+    let machines = before.wanted.len();
+    let desired = before.desired;
     assert!(lost, "violation: {name} is terminated although its node is {how} ({desired} nodes wanted, {machines} machines)");
     let after_ms = after.settings.replace_after_ms.expect("every history sets it");
     let lost_ms = entry.stamp_ms.saturating_sub(since_ms);

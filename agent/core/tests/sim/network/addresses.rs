@@ -47,7 +47,8 @@ impl World {
         }
         for other in 0..self.machines.len() {
             let holder = self.running_on(other).find(|task| task.address == Some(address) && task.number != order.number);
-            let (new, holder) = (order.number.0, holder.map(|task| task.number.0));
+            let new = order.number.0;
+            let holder = holder.map(|task| task.number.0);
             assert!(
                 holder.is_none(),
                 "violation: task {new} on n{host} gets the address {address} of task {holder:?}, which runs on n{other}"

@@ -28,7 +28,8 @@ const CRASH_CHANCE: u64 = 150;
 
 impl World {
     pub fn apply_with_secret(&mut self) {
-        let (mut files, number) = (self.write_modules(true, &ProjectName::FIRST), self.id());
+        let mut files = self.write_modules(true, &ProjectName::FIRST);
+        let number = self.id();
         files.values_mut().for_each(|text| *text += &format!("{NUMBER}{number}"));
         let value = SecretValue::new(marked(SECRET, number).into());
         if self.mutant == Some(Mutant::SecretsBeforeTheirVersion) {

@@ -64,7 +64,9 @@ fn write(rng: &mut Rng, wild: bool, project: &ProjectName, containers: bool) -> 
         let memory_mib = if name == "all" { 0 } else { *rng.pick(&[0, 0, 300, 700]).expect("not empty") };
         let zone = if name == "db" { *rng.pick(&["-", "-", "a", "b"]).expect("not empty") } else { "-" };
         let deadline_s = if wild && rng.chance(200) { 5 } else { 300 };
-        let (order, parallel, rollback) = (rng.below(2), rng.between(1, 3), rng.below(2));
+        let order = rng.below(2);
+        let parallel = rng.between(1, 3);
+        let rollback = rng.below(2);
         lines.push(format!("{name} {copies} {program} {order} {parallel} {rollback} {memory_mib} {zone} {deadline_s} {container}"));
     }
     BTreeMap::from([("cluster.js".to_string(), lines.join(";"))])
@@ -119,7 +121,8 @@ fn declaration(text: &str) -> Declaration {
         let memory = Some(number(memory_mib) << 20).filter(|bytes| *bytes > 0);
         let cpus_milli = (name == "db").then_some(400);
         let labels = if zone == "-" { BTreeMap::new() } else { BTreeMap::from([("zone".to_string(), zone.to_string())]) };
-        let (command, container) = (vec![program.into()], read_container(container));
+        let command = vec![program.into()];
+        let container = read_container(container);
         let spec = ServiceSpec { command, replicas, ports, update, memory, cpus_milli, labels, container, ..ServiceSpec::default() };
         services.insert(name.to_string(), if name == schedules::JOB { schedules::schedule(spec) } else { spec });
     }

@@ -181,8 +181,11 @@ impl World {
     }
 
     pub fn check_health(&mut self, host: usize, number: TaskNumber, pid: u32) {
-        let (now, patient_world, trouble) = (self.now, self.workload.patient, self.options.task_trouble);
-        let (gets_stuck, hiccup) = (!patient_world && self.rng.chance(trouble / 8), !patient_world && self.rng.chance(trouble));
+        let now = self.now;
+        let patient_world = self.workload.patient;
+        let trouble = self.options.task_trouble;
+        let gets_stuck = !patient_world && self.rng.chance(trouble / 8);
+        let hiccup = !patient_world && self.rng.chance(trouble);
         // No health checks run while the daemon is down or the task is paused.
         let rests = !self.is_up(host) || self.machines[host].runtime.paused.contains(&number);
         let Some(patient) = self.machines[host].runtime.patients.get_mut(&number).filter(|patient| patient.pid == pid) else { return };

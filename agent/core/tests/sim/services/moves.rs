@@ -109,7 +109,8 @@ pub fn apply_old_first(state: &mut State, index: u64, term: u64, proposal: Propo
 pub fn a_node_breaks(world: &mut World) {
     let up: Vec<usize> = world.hosts().into_iter().filter(|host| world.is_up(*host)).collect();
     let host = *world.rng.pick(&up).expect("at least one node runs");
-    let (node, knows) = (world.machines[host].identity.node, world.rng.chance(500) && world.mutant != Some(Mutant::FailedStartIsCrash));
+    let node = world.machines[host].identity.node;
+    let knows = world.rng.chance(500) && world.mutant != Some(Mutant::FailedStartIsCrash);
     world.note(53, host as u64, || format!("n{host} can no longer start tasks"));
     world.machines[host].runtime.is_broken = true;
     if knows {
@@ -119,7 +120,8 @@ pub fn a_node_breaks(world: &mut World) {
     for (number, pid) in world.machines[host].runtime.running.clone() {
         world.at(world.now, Event::Task { host, step: TaskStep::Ends(number, pid, ProcessExit::Signal(9)) });
     }
-    let (earliest, end) = (world.now + 5_000, world.now + MOVED_WITHIN_MS);
+    let earliest = world.now + 5_000;
+    let end = world.now + MOVED_WITHIN_MS;
     loop {
         world.run_until(world.now + LOOK_EVERY_MS);
         let Some(state) = state(world).filter(|_| world.now >= earliest) else { continue };

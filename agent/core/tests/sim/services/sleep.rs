@@ -46,7 +46,8 @@ impl World {
 
     pub fn demand(&mut self, host: usize) {
         let sleepers = &mut self.machines[host].runtime.sleepers;
-        let (life, mut demand) = (Some(sleepers.supply.0), WakeDemand::default());
+        let life = Some(sleepers.supply.0);
+        let mut demand = WakeDemand::default();
         for (task, state) in &sleepers.supply.1.tasks {
             match state {
                 SleepState::Asleep => _ = demand.called.insert(*task),

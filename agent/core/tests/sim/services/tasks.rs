@@ -102,7 +102,8 @@ impl World {
         }
         let life = Some(self.machines[host].life);
         let runtime = &self.machines[host].runtime;
-        let (mut inputs, mut passed) = (Vec::new(), Vec::new());
+        let mut inputs = Vec::new();
+        let mut passed = Vec::new();
         let blind = self.mutant == Some(Mutant::TasksNotFound);
         for number in runtime.records.keys().filter(|_| !blind) {
             let event = match runtime.running.get(number) {

@@ -197,8 +197,10 @@ impl World {
     }
 
     fn detach_disk(&mut self, id: &str, at: &DiskAttachment, is_closed: bool) -> ProviderResult {
-        let (disk, instance) = (&self.ebs.disks[id], &self.cloud.instances[&at.machine]);
-        let (number, host) = (disk.number, instance.host);
+        let disk = &self.ebs.disks[id];
+        let instance = &self.cloud.instances[&at.machine];
+        let number = disk.number;
+        let host = instance.host;
         match &disk.at {
             None => return changed(DiskChange::Detached),
             Some(place) if place != at => return changed(DiskChange::Found(place.clone())),
@@ -239,7 +241,8 @@ impl World {
 
     /// Simulates `storage::disk::carry_out`.
     fn node_does(&mut self, host: usize, order: &DiskOrder) -> ProviderResult {
-        let (key, new) = ((host, order.number), (order.turn, order.opens));
+        let key = (host, order.number);
+        let new = (order.turn, order.opens);
         let old = self.ebs.notes.get(&key).copied();
         let is_mounted = self.writers_of(order.number).iter().any(|(writer, _)| *writer == host);
         if old.is_some_and(|(turn, _)| turn > order.turn) {
@@ -285,7 +288,8 @@ impl World {
             assert!(record.is_some() || state.epoch > 0, "violation: {id} costs money, but has no record");
         }
         state.disk_volumes().find_map(|one| {
-            let (number, disk) = (one.volume.number, one.disk);
+            let number = one.volume.number;
+            let disk = one.disk;
             let has_node = state.machines().filter_map(|machine| machine.id.as_ref()).any(|id| self.zone_of(id) == disk.zone);
             // A user can declare a service that uses disks in two zones. The status then says so.
             let is_split = || state.used_together(one.name).iter().any(|name| state.disk_of(name).is_some_and(|far| far.zone != disk.zone));

@@ -51,7 +51,8 @@ fn holder(world: &World, volume: u64) -> usize {
 }
 
 fn disturb(world: &mut World, host: usize) {
-    let (node, what) = (world.machines[host].identity.node.to_string(), world.ebs.rng.below(6));
+    let node = world.machines[host].identity.node.to_string();
+    let what = world.ebs.rng.below(6);
     world.note(57, what, || format!("n{host}, which has disks, gets fault {what}"));
     (world.ebs.is_unreliable, world.options.cloud_lost, world.options.cloud_twice) = (true, 100, 200);
     let isolate = |world: &mut World| world.network.isolate(host, &(0..world.machines.len() + 32).collect::<Vec<_>>());
@@ -79,7 +80,8 @@ fn disturb(world: &mut World, host: usize) {
         world.run_until(world.now + after);
         isolate(world);
     }
-    let (first, second) = (world.ebs.rng.between(0, 6_000), world.ebs.rng.between(2_000, 12_000));
+    let first = world.ebs.rng.between(0, 6_000);
+    let second = world.ebs.rng.between(2_000, 12_000);
     world.run_until(world.now + first);
     if let Some(leader) = world.leader().filter(|_| world.ebs.rng.chance(400)) {
         world.stop_process(leader);

@@ -246,7 +246,8 @@ impl World {
             if !asked.forwarded && !matches!(request, Request::Report(_)) {
                 self.counts.add(Count::Forwarded);
                 let to = self.host_at(address);
-                let (principal, body) = (asked.principal.clone(), asked.body.clone());
+                let principal = asked.principal.clone();
+                let body = asked.body.clone();
                 let life = self.machines[host].life;
                 self.call(Caller::Forward { host, life, asked }, to, principal, body, 8_000);
                 return;
@@ -344,7 +345,9 @@ impl World {
 
     fn report_hears(&mut self, mut reporting: Reporting, answer: Option<Answer>) {
         let asked = reporting.asked.last().and_then(|way| way.node);
-        let (is_known, host, life) = (asked.is_some(), reporting.host, Some(reporting.life));
+        let is_known = asked.is_some();
+        let host = reporting.host;
+        let life = Some(reporting.life);
         if let (Some(node), Some(Answer::Reported { log, .. } | Answer::Leaderless { log, .. })) = (asked, &answer) {
             let log = if self.mutant == Some(Mutant::LogsNotCompared) { Default::default() } else { *log };
             self.at(self.now, Event::Tell { host, life, input: Input::LogSeen(node, log) });
@@ -364,7 +367,8 @@ impl World {
                 if !managers.is_empty() {
                     self.machines[host].identity.seeds = managers.iter().map(|p| ManagerAddress::to(p.node, p.address.clone())).collect();
                 }
-                let (leader, orders) = (Some((leader, leader_address)), *orders);
+                let leader = Some((leader, leader_address));
+                let orders = *orders;
                 let input = Input::ReportAnswered { leader, managers, removed, orders, authorities, leave_seat };
                 self.report_ends(reporting, Some(input));
             }
@@ -401,7 +405,8 @@ impl World {
 
     fn report_ends(&mut self, reporting: Reporting, input: Option<Input>) {
         let Reporting { host, life, directed: leader, .. } = reporting;
-        let (managers, removed) = (Vec::new(), Vec::new());
+        let managers = Vec::new();
+        let removed = Vec::new();
         let directed = Input::ReportAnswered {
             leader,
             managers,
@@ -416,7 +421,9 @@ impl World {
     /// Carries out `Effect::Invite`.
     pub fn invite_lost_node(&mut self, leader: usize, node: NodeId, at: &str, address: String) {
         let Some(host) = self.host_at(at).filter(|host| self.machines[*host].identity.node == node) else { return };
-        let (from, here, there) = (self.machines[leader].identity.node, Endpoint::Host(leader), Endpoint::Host(host));
+        let from = self.machines[leader].identity.node;
+        let here = Endpoint::Host(leader);
+        let there = Endpoint::Host(host);
         let is_admitted = self.machines[host].running().is_some_and(|running| !running.removed.contains(&from));
         let is_cut = self.network.is_cut(here, there) || self.network.is_cut(there, here) || self.refuses_calls(here, host);
         if is_admitted && !is_cut && self.believe_each_other(here, there) {
@@ -462,7 +469,8 @@ impl World {
             Some(Answer::Joined(admission)) => {
                 assert!(admission.node == self.machines[host].identity.node, "violation: admitted as another node");
                 let identity = &mut self.machines[host].identity;
-                let (secret, key) = (identity.secret.clone(), identity.key.clone());
+                let secret = identity.secret.clone();
+                let key = identity.key.clone();
                 self.checkers.admitted(&secret, self.workload.uses_of(&secret), &key, admission.stamp_ms);
                 if !admission.managers.is_empty() {
                     identity.seeds = admission.managers.iter().map(|p| ManagerAddress::to(p.node, p.address.clone())).collect();
@@ -473,7 +481,10 @@ impl World {
                 self.machines[host].certificate_files = CertificateFiles::of(&admission.ca);
                 self.machines[host].identity.admission = Some(admission);
                 self.counts.add(Count::Joins);
-                let (boot, mono_base, seed, world) = (self.rng.next(), self.rng.below(1 << 40), self.rng.next(), self.now);
+                let boot = self.rng.next();
+                let mono_base = self.rng.below(1 << 40);
+                let seed = self.rng.next();
+                let world = self.now;
                 self.machines[host].start(boot, mono_base, seed, world);
                 self.report_certificates(host);
                 self.find_tasks(host);

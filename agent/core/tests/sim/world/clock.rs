@@ -77,7 +77,8 @@ impl World {
     }
 
     pub fn set_clock(&mut self, host: usize, skew_ms: i64) {
-        let (world, counts_leaps) = (self.now, self.mutant == Some(Mutant::MaxForMin));
+        let world = self.now;
+        let counts_leaps = self.mutant == Some(Mutant::MaxForMin);
         let machine = &mut self.machines[host];
         machine.skews.push((world, machine.skew_ms));
         let leap = skew_ms - machine.skew_ms;

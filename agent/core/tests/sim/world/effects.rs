@@ -357,7 +357,8 @@ impl World {
         let Some(instance) = self.cloud.instances.get(id).filter(|instance| !instance.vanished) else {
             return ProviderResult::Failed { why: format!("there is no instance {id}"), final_: true };
         };
-        let (host, state) = (instance.host, instance.state);
+        let host = instance.host;
+        let state = instance.state;
         match state {
             InstanceState::Terminated => return ProviderResult::Failed { why: format!("{id} is terminated"), final_: true },
             InstanceState::Stopped => {
@@ -421,7 +422,9 @@ impl World {
         let fenced = state_now.projects().filter_map(|project| state_now.key(project, crate::projects::scripts::FENCED));
         let fenced: Vec<_> = fenced.map(|record| (record.version, record.value.clone())).collect();
         let Some(consensus) = running.replica.consensus() else { return };
-        let (member, term, commit) = (consensus.member(), consensus.term(), consensus.commit_index());
+        let member = consensus.member();
+        let term = consensus.term();
+        let commit = consensus.commit_index();
         let leads = consensus.is_leader();
         let membership = news.then(|| consensus.membership());
         self.trace.mix(term << 40 ^ applied << 20 ^ commit);
@@ -474,7 +477,8 @@ impl World {
         let mut new = Vec::new();
         let machine = &self.machines[host];
         let Some(Process::Running(running)) = &machine.process else { return };
-        let (replica, from) = (&running.replica, running.watched_applied);
+        let replica = &running.replica;
+        let from = running.watched_applied;
         let Some(member) = replica.consensus().map(RaftNode::member) else { return };
         let rolls = replica.state().services.values().any(|service| service.roll == Rollout::InProgress);
         for index in from + 1..=replica.applied() {

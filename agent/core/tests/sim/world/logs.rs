@@ -75,7 +75,8 @@ impl Logs {
     pub fn committed(&mut self, member: MemberId, index: u64, bytes: &[u8], rolls: bool, counts: &mut Counts) -> Option<Proposal> {
         counts.add(Count::EntriesCompared);
         if let Some(known) = self.committed.get(&index) {
-            let (first, same) = (known.first, *known.bytes == *bytes);
+            let first = known.first;
+            let same = *known.bytes == *bytes;
             assert!(same, "violation: logs differ at index {index}: members {} and {} have different entries", member.0, first.0);
             return None;
         }

@@ -217,7 +217,8 @@ impl World {
         self.checkers.logs.begins_with(kinds_known);
         let host = self.add_machine("10.0.0.1:5080".into(), Some("i-1".into()), String::new(), Vec::new());
         let cluster = ClusterId(self.rng.next());
-        let (ca, ca_key) = (vec![0xca; 64], self.rng.bytes(48));
+        let ca = vec![0xca; 64];
+        let ca_key = self.rng.bytes(48);
         self.workload.ca_keys.push((ca.clone(), ca_key.clone()));
         self.machines[host].certificate_files = CertificateFiles::of(&ca);
         let keyring = Keyring { ca_key, join_key: self.rng.bytes(32), secrets_key: self.rng.bytes(32), epoch: 0, next: None };
@@ -443,7 +444,9 @@ impl World {
         }
         self.note(3, host as u64, || format!("n{host} starts"));
         self.check_keyring_opens(host);
-        let (boot, mono_base, seed) = (self.rng.next(), self.rng.below(1 << 40), self.rng.next());
+        let boot = self.rng.next();
+        let mono_base = self.rng.below(1 << 40);
+        let seed = self.rng.next();
         let world = self.now;
         let machine = &mut self.machines[host];
         machine.life += 1;

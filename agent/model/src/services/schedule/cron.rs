@@ -58,7 +58,8 @@ impl Cron {
     pub(super) fn is_on(&self, day: i64) -> bool {
         let date = civil(day * MINUTES_A_DAY);
         // 1970-01-01 was a Thursday.
-        let (by_date, by_week) = (has(self.days, date.day().into()), has(self.weekdays, (day + 4).rem_euclid(7)));
+        let by_date = has(self.days, date.day().into());
+        let by_week = has(self.weekdays, (day + 4).rem_euclid(7));
         has(self.months, date.month().into()) && if self.is_either { by_date || by_week } else { by_date && by_week }
     }
 }

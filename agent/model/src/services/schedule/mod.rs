@@ -138,7 +138,8 @@ impl Times {
 
     /// Whether a run is due at `minute`, which counts the minutes since 1970 in UTC.
     fn is_due(&self, minute: i64) -> bool {
-        let (ahead, before) = (self.zone.minutes_ahead(minute), self.zone.minutes_ahead(minute - 1));
+        let ahead = self.zone.minutes_ahead(minute);
+        let before = self.zone.minutes_ahead(minute - 1);
         let matches = |local| self.cron.matches(local);
         if self.cron.is_hourly() {
             return matches(minute + ahead);

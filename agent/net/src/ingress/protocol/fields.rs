@@ -19,7 +19,8 @@ impl Clone for HeaderFields {
 
 impl HeaderFields {
     pub(crate) fn add(&mut self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        let (name, value) = (name.as_ref(), value.as_ref());
+        let name = name.as_ref();
+        let value = value.as_ref();
         let start = self.0.len() + LENGTHS_BYTES;
         self.0.push(&((name.len() as u64) << 32 | value.len() as u64).to_ne_bytes()).push(name).push(value);
         self.0[start..start + name.len()].make_ascii_lowercase();

@@ -88,7 +88,9 @@ mod tests {
 
     /// The body, its trailers and what is left, if the text arrives in steps of this size.
     fn read(text: &str, step: usize) -> io::Result<String> {
-        let (mut framing, mut input, mut got) = (Framing::ChunkSize, Buffer::default(), Buffer::default());
+        let mut framing = Framing::ChunkSize;
+        let mut input = Buffer::default();
+        let mut got = Buffer::default();
         for part in text.as_bytes().chunks(step) {
             input.push(part);
             while framing != Framing::Length(0) {

@@ -79,7 +79,8 @@ impl HeadScanner {
 impl RequestHead {
     #[inline(never)]
     fn take(input: &mut Buffer) -> Result<Option<RequestHead>, HeadError> {
-        let (mut lines, mut parsed) = ([const { MaybeUninit::uninit() }; HEAD_LINES_MAX], httparse::Request::new(&mut []));
+        let mut lines = [const { MaybeUninit::uninit() }; HEAD_LINES_MAX];
+        let mut parsed = httparse::Request::new(&mut []);
         let Some(used) = size(parsed.parse_with_uninit_headers(input, &mut lines), input)? else { return Ok(None) };
         let method = Method::from_bytes(parsed.method.unwrap_or_default().as_bytes()).map_err(|_| HeadError::Malformed)?;
         let version = if parsed.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
@@ -137,7 +138,8 @@ impl ResponseHead {
 
     #[inline(never)]
     fn take(input: &mut Buffer) -> Result<Option<(ResponseHead, bool)>, HeadError> {
-        let (mut lines, mut parsed) = ([const { MaybeUninit::uninit() }; HEAD_LINES_MAX], httparse::Response::new(&mut []));
+        let mut lines = [const { MaybeUninit::uninit() }; HEAD_LINES_MAX];
+        let mut parsed = httparse::Response::new(&mut []);
         // The head is written anew, so no other program reads these sloppy forms.
         let status = ParserConfig::default()
             .allow_multiple_spaces_in_response_status_delimiters(true)
@@ -221,7 +223,8 @@ mod tests {
     fn a_head_is_the_same_however_it_arrives() {
         let text = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200 Fine\nA: 1\nContent-Length: 2, 2\n\n";
         for step in 1..=text.len() {
-            let (mut arrival, mut input) = (HeadScanner::default(), Buffer::default());
+            let mut arrival = HeadScanner::default();
+            let mut input = Buffer::default();
             let found = text.chunks(step).find_map(|part| arrival.answer(input.push(part)).expect("it is sound"));
             let (mut answer, stays) = found.expect("it is whole");
             answer.fields.leave_connection();

@@ -62,8 +62,11 @@ pub(crate) fn now_ms() -> u64 {
 /// epoll(7) fails.
 pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let bell = Arc::new(LoopWaker { state: AtomicU8::new(AWAKE), file: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)? });
-    let (waker, mut future, begun) = (Waker::from(bell.clone()), pin!(future), Instant::now());
-    let (mut list, mut looked_ms) = (Vec::with_capacity(256), 0);
+    let waker = Waker::from(bell.clone());
+    let mut future = pin!(future);
+    let begun = Instant::now();
+    let mut list = Vec::with_capacity(256);
+    let mut looked_ms = 0;
     EVENTS.with(|events| {
         let created = epoll::create(CreateFlags::CLOEXEC)?;
         let epoll = events.epoll.get_or_init(|| created);
@@ -174,7 +177,8 @@ impl Drop for DeadlineTimer {
 
 /// Polls for at most this long.
 pub(crate) fn within<T>(ms: u64, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> impl Future<Output = Option<T>> {
-    let (mut alarm, at_ms) = (DeadlineTimer::default(), now_ms().saturating_add(ms));
+    let mut alarm = DeadlineTimer::default();
+    let at_ms = now_ms().saturating_add(ms);
     poll_fn(move |cx| match poll(cx) {
         Poll::Ready(result) => Poll::Ready(Some(result)),
         Poll::Pending => alarm.poll(cx, at_ms).map(|()| None),

@@ -258,7 +258,8 @@ mod tests {
             let seats = (1..=if at == 112 { 100 } else { 2 }).map(seat).collect();
             (format!("shop/{}", names[0]), NetworkService { blocks: vec![Ipv4Address(at)], seats, networks, ..NetworkService::default() })
         };
-        let (mut web, mut db) = (member(16, "back", &["web"]), member(32, "back", &["db", "Store", "mail"]));
+        let mut web = member(16, "back", &["web"]);
+        let mut db = member(32, "back", &["db", "Store", "mail"]);
         web.1.links = [("mail".into(), "shop/smtp".into()), ("gone".into(), "gone".into())].into();
         (db.1.answers, db.1.has_one_task, db.1.is_internal) = (vec![Ipv4Address(34)], true, true);
         let others = [member(48, "back", &["cache", "store", "db"]), member(64, "out", &["smtp"]), member(80, "out", &["secret"])];
@@ -274,7 +275,8 @@ mod tests {
         is_udp: bool,
         now: Instant,
     ) -> Option<Vec<u8>> {
-        let (table, mut query) = (table(), Packet::new_query(7));
+        let table = table();
+        let mut query = Packet::new_query(7);
         query.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
         let asker = DnsClient::find(&table, way, |seat| seat.task.0 == task).expect("the task has a seat");
         answers.answer(&asker, &query.build_bytes_vec().expect("a question"), is_udp, now)
@@ -285,7 +287,8 @@ mod tests {
 
     #[test]
     fn a_task_finds_what_it_may_call() {
-        let (mut answers, now) = (DnsResponder::default(), Instant::now());
+        let mut answers = DnsResponder::default();
+        let now = Instant::now();
         for (asker, name, kind, expected) in [
             (WEB, "dB", TYPE::A, "34"),
             (WEB, "mail", TYPE::A, "65"),

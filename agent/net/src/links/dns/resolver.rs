@@ -38,7 +38,8 @@ impl Resolver {
         if !chosen.is_empty() {
             return chosen.iter().filter_map(|server| address(server)).collect();
         }
-        let (mut known, version) = (self.0.borrow_mut(), fs::metadata(FILE).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec())));
+        let mut known = self.0.borrow_mut();
+        let version = fs::metadata(FILE).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
         if known.0 != version || known.1.is_empty() {
             match fs::read(FILE) {
                 // Keep the known servers. A lack of descriptors must not send private names to public servers.
@@ -71,11 +72,14 @@ pub(in crate::links) async fn ask(
     is_udp: bool,
 ) -> Option<Vec<u8>> {
     let (answered, answers) = async_channel::bounded(1);
-    let (mut asking, mut failed, mut refusal) = (Vec::new(), 0, None);
+    let mut asking = Vec::new();
+    let mut failed = 0;
+    let mut refusal = None;
     let useful = async {
         while failed < servers.len() {
             if let Some(&server) = servers.get(asking.len()) {
-                let (answered, question) = (answered.clone(), question.to_vec());
+                let answered = answered.clone();
+                let question = question.to_vec();
                 asking.push(executor.spawn(async move { answered.send(ask_one(server, &question, is_udp).await).await }));
             }
             let late = async {
@@ -159,7 +163,8 @@ mod tests {
             executor.spawn(serve).detach();
             address
         };
-        let (servers, question) = ([None, Some(2), Some(3)].map(server), [0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+        let servers = [None, Some(2), Some(3)].map(server);
+        let question = [0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         let code = |servers| code_of(&futures_lite::future::block_on(executor.run(ask(&executor, servers, &question, true)))?, &question);
         assert_eq!([code(&servers), code(&servers[1..2]), code(&[])], [Some(RCODE::NameError), Some(RCODE::ServerFailure), None]);
     }

@@ -144,7 +144,8 @@ async fn while_waking<T>(
 pub(in crate::links) async fn wake(shared: &LinksState, task: TaskNumber, purpose: ConnectionPurpose) -> io::Result<Option<AwakeGuard>> {
     let setting = shared.setting();
     let Some((sleeper, used)) = setting.table.sleepers.get(&task).zip(shared.sleepers.begin_use(task, purpose)) else { return Ok(None) };
-    let (begun, target) = (Instant::now(), sleeper.service.clone());
+    let begun = Instant::now();
+    let target = sleeper.service.clone();
     let wake = async {
         let has_slept = used.until_awake(None).await? >= begun;
         match sleeper.port.filter(|_| has_slept) {

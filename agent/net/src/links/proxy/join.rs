@@ -73,7 +73,8 @@ pub(in crate::links) async fn serve(shared: &Rc<LinksState>, caller: Carrier, me
     match found {
         Ok(called) => {
             caller.tell(&shared.buffers, FrameKind::Opened, &[]).await?;
-            let (caller, called) = (caller.into_socket()?, called.into_socket()?);
+            let caller = caller.into_socket()?;
+            let called = called.into_socket()?;
             or(relay::between_sockets(&shared.buffers, &caller, &called), or(bear_with_pauses(&caller), bear_with_pauses(&called))).await
         }
         Err(error) => caller.tell(&shared.buffers, FrameKind::Refused, error.to_string().as_bytes()).await,

@@ -195,7 +195,9 @@ async fn accept_redirected(shared: Rc<LinksState>, socket: OwnedFd, task: TaskNu
             let Some(link) = setting.table.links.iter().find(|link| link.task == task && last.checked_sub(1) == Some(link.index)) else {
                 continue;
             };
-            let (serving, service, target) = (shared.clone(), link.service.clone(), link.target.clone());
+            let serving = shared.clone();
+            let service = link.service.clone();
+            let target = link.target.clone();
             let connection = async move { entry::serve(serving, caller, &service, &target, wanted.port(), None).await };
             shared.executor.spawn(connection).detach();
         }
@@ -206,7 +208,9 @@ async fn accept_redirected(shared: Rc<LinksState>, socket: OwnedFd, task: TaskNu
 pub(super) async fn accept_all(shared: Rc<LinksState>, listener: Rc<Async<TcpListener>>, service: String, target: String, port: u16) {
     loop {
         let caller = accept_one(&listener).await;
-        let (serving, service, target) = (shared.clone(), service.clone(), target.clone());
+        let serving = shared.clone();
+        let service = service.clone();
+        let target = target.clone();
         shared.executor.spawn(async move { entry::serve(serving, caller, &service, &target, port, None).await }).detach();
     }
 }

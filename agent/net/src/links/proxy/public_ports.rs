@@ -36,7 +36,9 @@ pub(in crate::links) struct PublicPorts {
 impl PublicPorts {
     /// Opens the ports that are missing. Returns whether one has failed.
     pub(in crate::links) async fn follow(&mut self, shared: &Rc<LinksState>) -> bool {
-        let (setting, mut closed, mut failed) = (shared.setting(), BTreeMap::new(), Vec::new());
+        let setting = shared.setting();
+        let mut closed = BTreeMap::new();
+        let mut failed = Vec::new();
         let table = &setting.table;
         let has_ports = table.all_published().chain(&table.published_6).chain(&table.awaited).next().is_some();
         let at = if has_ports { self.usual_address(&setting.host).await } else { Ipv4Addr::UNSPECIFIED.into() };
@@ -92,9 +94,11 @@ impl PublicPorts {
     }
 
     async fn find_holders(&mut self, shared: &LinksState, failed: &[(&PublishedPort, bool, IpAddr)]) -> Vec<PortInUse> {
-        let (mut known, mut in_use) = (std::mem::take(&mut self.holders), Vec::new());
+        let mut known = std::mem::take(&mut self.holders);
+        let mut in_use = Vec::new();
         for (port, only_ipv6, address) in failed {
-            let (key, only_ipv6) = (((*port).clone(), *only_ipv6), *only_ipv6);
+            let key = ((*port).clone(), *only_ipv6);
+            let only_ipv6 = *only_ipv6;
             let (asked, holder) = match known.remove(&key).filter(|(asked, _)| asked.elapsed() < ASKS_EVERY) {
                 Some(recent) => recent,
                 None => {
@@ -127,7 +131,9 @@ fn address_of(port: &PublishedPort, usual: IpAddr) -> Option<IpAddr> {
 
 /// Returns the async task that holds the socket.
 async fn publish(shared: &Rc<LinksState>, port: &PublishedPort, at: IpAddr, only_ipv6: bool) -> io::Result<Task<()>> {
-    let (address, serving, port) = (SocketAddr::new(at, port.public), shared.clone(), port.clone());
+    let address = SocketAddr::new(at, port.public);
+    let serving = shared.clone();
+    let port = port.clone();
     if !port.udp {
         let socket = bind(shared, address, SocketType::STREAM, only_ipv6).await?;
         return Ok(shared.executor.spawn(accept_all(serving, socket, String::new(), port.target, port.port)));
@@ -137,7 +143,8 @@ async fn publish(shared: &Rc<LinksState>, port: &PublishedPort, at: IpAddr, only
         return Ok(shared.executor.spawn(report_datagrams(serving, socket, port)));
     }
     // The kernel leads the same port of IPv4 to a task. Each sender takes a descriptor.
-    let (to, senders_max) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port.public)), share::files() as usize / 8);
+    let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port.public));
+    let senders_max = share::files() as usize / 8;
     Ok(shared.executor.spawn(async move { datagrams::pass_on(socket, |_| Some(to), senders_max, &serving.executor).await }))
 }
 

@@ -40,7 +40,8 @@ const LOOK: Duration = Duration::from_millis(20);
 
 /// Routes by this table from now on.
 pub(in crate::links) fn follow(shared: &Rc<LinksState>, setting: Rc<LinksSettings>) {
-    let (switch, network) = (&shared.switch, setting.table.network.as_ref());
+    let switch = &shared.switch;
+    let network = setting.table.network.as_ref();
     if !Rc::ptr_eq(&switch.applied.replace(setting.clone()), &setting) {
         switch.owners.replace(network.map(|network| AddressOwners::new(setting.node, network)).unwrap_or_default());
     }
@@ -61,7 +62,8 @@ pub(in crate::links) fn follow(shared: &Rc<LinksState>, setting: Rc<LinksSetting
 
 /// Call this every few seconds.
 pub(in crate::links) fn rest(shared: &Rc<LinksState>) {
-    let (switch, here) = (&shared.switch, shared.setting().node);
+    let switch = &shared.switch;
+    let here = shared.setting().node;
     switch.buffer.take();
     switch.held.borrow_mut().retain(|held| held.since.elapsed() < TABLES_DIFFER);
     switch.held.borrow_mut().shrink_to_fit();
@@ -108,7 +110,8 @@ pub(in crate::links) async fn send_all(shared: Rc<LinksState>, tun: Rc<Async<Fil
 fn send_some(shared: &Rc<LinksState>, mut tun: &File, batches: &mut Vec<Rc<Lane>>) -> io::Result<()> {
     let mut buffer = buffer(shared);
     let (plain, sealed) = buffer.split_at_mut(LENGTH_BYTES + PACKET_BYTES_MAX);
-    let (mut cost, mut read) = (0, Ok(()));
+    let mut cost = 0;
+    let mut read = Ok(());
     while cost < BYTES_IN_A_ROW && read.is_ok() {
         cost += PACKET_COST;
         match tun.read(&mut plain[LENGTH_BYTES..]) {
@@ -135,7 +138,8 @@ fn try_send(shared: &Rc<LinksState>, framed: &[u8], sealed: &mut [u8], batches: 
     let Some(head) = PacketHeader::parse(&framed[LENGTH_BYTES..]) else { return true };
     let Some(node) = shared.switch.owners.borrow().of(head.target).filter(|node| *node != shared.setting().node) else { return false };
     let mut all = shared.switch.lanes.borrow_mut();
-    let (lanes, number) = (all.entry(node).or_default(), head.flow % LANES);
+    let lanes = all.entry(node).or_default();
+    let number = head.flow % LANES;
     let lane = lanes.choose(number);
     if lane.as_ref().is_none_or(|lane| lane.number != number) {
         begin_to_open(shared, node, lanes, number);
@@ -159,7 +163,8 @@ fn try_deliver(shared: &LinksState, sender: NodeId, packet: &[u8]) -> bool {
 }
 
 fn hold(shared: &LinksState, sender: Option<NodeId>, bytes: &[u8]) {
-    let (mut all, now) = (shared.switch.held.borrow_mut(), Instant::now());
+    let mut all = shared.switch.held.borrow_mut();
+    let now = Instant::now();
     all.retain(|held| now - held.since < TABLES_DIFFER);
     if all.iter().filter(|held| held.sender == sender).map(|held| held.bytes.len().max(PACKET_COST)).sum::<usize>() < HELD_BYTES_MAX {
         all.push(HeldPacket { sender, bytes: bytes.to_vec(), since: now });
@@ -242,7 +247,8 @@ async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<La
 /// # Errors
 /// This node exchanges no packets with that one.
 pub(in crate::links) async fn serve(shared: &Rc<LinksState>, carrier: Carrier, message: &[u8]) -> io::Result<()> {
-    let (number, begun) = (*message.first().ok_or(ErrorKind::InvalidData)?, Instant::now());
+    let number = *message.first().ok_or(ErrorKind::InvalidData)?;
+    let begun = Instant::now();
     while address_of(shared, carrier.node).is_none() {
         if begun.elapsed() >= TABLES_DIFFER {
             return Err(ErrorKind::PermissionDenied.into());
@@ -257,7 +263,8 @@ pub(in crate::links) async fn serve(shared: &Rc<LinksState>, carrier: Carrier, m
 
 /// Uses a lane until it ends.
 async fn carry(shared: &Rc<LinksState>, lane: Rc<Lane>) {
-    let (node, begun) = (lane.carrier.node, Instant::now());
+    let node = lane.carrier.node;
+    let begun = Instant::now();
     if address_of(shared, node).is_none() {
         return;
     }
@@ -291,7 +298,8 @@ fn change(shared: &LinksState, node: NodeId, change: impl FnOnce(&mut Lanes)) {
 
 /// Waits for data, and delivers the packets in it. Returns whether there were any.
 async fn receive(shared: &LinksState, lane: &Lane) -> io::Result<bool> {
-    let (sender, mut has_packets) = (lane.carrier.node, false);
+    let sender = lane.carrier.node;
+    let mut has_packets = false;
     let mut deliver = |packet: &[u8]| {
         has_packets = true;
         if !try_deliver(shared, sender, packet) {

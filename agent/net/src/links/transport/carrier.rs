@@ -147,7 +147,9 @@ impl Carrier {
         sockopt::set_socket_keepalive(&socket, true)?;
         sockopt::set_tcp_keepidle(&socket, Duration::from_secs(5))?;
         sockopt::set_tcp_keepintvl(&socket, Duration::from_secs(5))?;
-        let (tls, is_unread, begun) = (RefCell::new(tls), Cell::new(true), RefCell::new(begun));
+        let tls = RefCell::new(tls);
+        let is_unread = Cell::new(true);
+        let begun = RefCell::new(begun);
         Ok(Carrier {
             socket,
             node,
@@ -265,8 +267,10 @@ impl Carrier {
     ) -> io::Result<()> {
         let mut answers = Vec::new();
         let step = |mut socket: &TcpStream| {
-            let (mut sealed, mut begun) = (buffer(), self.begun.borrow_mut());
-            let (mut start, mut end) = (0, begun.len());
+            let mut sealed = buffer();
+            let mut begun = self.begun.borrow_mut();
+            let mut start = 0;
+            let mut end = begun.len();
             if !self.is_unread.take() {
                 match socket.read(&mut sealed[end..])? {
                     0 => return Err(ErrorKind::UnexpectedEof.into()),
@@ -379,7 +383,8 @@ pub(crate) async fn within<T>(time: Duration, work: impl Future<Output = io::Res
 
 /// Performs the handshake. Returns the TLS connection, and any bytes that arrived after the handshake.
 async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<(Tls, Vec<u8>)> {
-    let (mut received, mut answer) = (Vec::new(), Vec::new());
+    let mut received = Vec::new();
+    let mut answer = Vec::new();
     loop {
         let (discard, step) = match &mut tls {
             Tls::Client(tls) => {

@@ -46,7 +46,8 @@ impl Dialer {
         if let Some((kind, why)) = queue.failure.borrow().clone() {
             return Err(io::Error::new(kind, why));
         }
-        let (mut opened, mut closed_since) = (queue.opened.get(), None);
+        let mut opened = queue.opened.get();
+        let mut closed_since = None;
         loop {
             // Box the attempt, so that a connection that waits for its turn needs little memory.
             let error = match Box::pin(attempt()).await {
@@ -91,7 +92,9 @@ mod tests {
     /// Opens 100 carriers at once to a node that takes `places` handshakes at a time, and fails the others with `refusal`. Returns how many
     /// were opened, and the number of attempts.
     fn hundred(places: usize, refusal: ErrorKind) -> (usize, usize) {
-        let (dialing, shaking, attempts) = (Dialer::default(), Cell::new(0), Cell::new(0));
+        let dialing = Dialer::default();
+        let shaking = Cell::new(0);
+        let attempts = Cell::new(0);
         let attempt = async || {
             attempts.update(|count| count + 1);
             let has_place = shaking.get() < places;

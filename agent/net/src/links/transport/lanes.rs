@@ -50,7 +50,9 @@ impl Lane {
         // BBR keeps its pace when segments get lost. A lane also works on a kernel without these options.
         let _ = sockopt::set_tcp_congestion(&carrier.socket, "bbr");
         let _ = disco_os::syscall::limit_unsent(&carrier.socket, KERNEL_UNSENT_BYTES);
-        let (heard, written, incomplete) = (Cell::new(Instant::now()), Cell::new(Instant::now()), async_channel::bounded(1));
+        let heard = Cell::new(Instant::now());
+        let written = Cell::new(Instant::now());
+        let incomplete = async_channel::bounded(1);
         Rc::new(Lane { carrier, number, begun: RefCell::default(), heard, written, batch: RefCell::default(), incomplete })
     }
 

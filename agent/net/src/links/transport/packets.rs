@@ -37,10 +37,16 @@ impl PacketHeader {
         let fixed = ip.first_chunk::<20>()?;
         let field = |at: usize| usize::from(u16::from_le_bytes([virtio[at], virtio[at + 1]]));
         let word = |at: usize| u32::from_be_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]]);
-        let (header_bytes, protocol, is_fragment) = (usize::from(fixed[0] & 0xf) * 4, fixed[9], word(4) & 0x3fff != 0);
+        let header_bytes = usize::from(fixed[0] & 0xf) * 4;
+        let protocol = fixed[9];
+        let is_fragment = word(4) & 0x3fff != 0;
         let payload = ip.get(header_bytes..)?;
         let is_ipv4 = fixed[0] >> 4 == 4 && header_bytes >= fixed.len() && (word(0) & 0xffff) as usize == ip.len();
-        let (flags, gso, segment_bytes, checksum_start, checksum_offset) = (virtio[0], virtio[1], field(4), field(6), field(8));
+        let flags = virtio[0];
+        let gso = virtio[1];
+        let segment_bytes = field(4);
+        let checksum_start = field(6);
+        let checksum_offset = field(8);
         let has_sound_checksum = match flags {
             0 | HAS_VALID_CHECKSUM => true,
             NEEDS_CHECKSUM => {
@@ -187,7 +193,8 @@ mod tests {
         let sent = [vec![], vec![1; 9], vec![2], vec![3; 300]];
         let stream: Vec<u8> = sent.iter().flat_map(|packet| [&(packet.len() as u32).to_le_bytes(), &packet[..]].concat()).collect();
         for size in 1..=stream.len() {
-            let (mut begun, mut got) = (Vec::new(), Vec::new());
+            let mut begun = Vec::new();
+            let mut got = Vec::new();
             stream.chunks(size).for_each(|bytes| split(&mut begun, bytes, |packet| got.push(packet.to_vec())).expect("none is too long"));
             assert_eq!(got, sent);
         }

@@ -97,7 +97,8 @@ async fn into_carrier(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, carri
 }
 
 async fn out_of_carrier(buffers: &RefCell<Buffers>, carrier: &Carrier, to: &Async<TcpStream>) -> io::Result<()> {
-    let (mut rest, mut pace) = (Vec::new(), Pace::default());
+    let mut rest = Vec::new();
+    let mut pace = Pace::default();
     loop {
         let mut count = 0;
         let has_ended = carrier

@@ -46,7 +46,8 @@ pub fn own_program() -> io::Result<OwnedFd> {
 pub fn restrict_mounts(tree: impl AsFd, read_only: bool, devices: bool) -> io::Result<()> {
     let set = if read_only { READ_ONLY } else { 0 } | if devices { 0 } else { NO_DEVICES };
     let attributes = MountAttributes { set, clear: 0, propagation: 0, user_namespace: 0 };
-    let (tree, flags) = (tree.as_fd().as_raw_fd(), libc::AT_EMPTY_PATH | libc::AT_RECURSIVE);
+    let tree = tree.as_fd().as_raw_fd();
+    let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
     // SAFETY: the kernel reads an empty path and `attributes`, whose exact size we pass.
     let answer =
         unsafe { libc::syscall(libc::SYS_mount_setattr, tree, c"".as_ptr(), flags, &raw const attributes, size_of::<MountAttributes>()) };
@@ -90,7 +91,8 @@ pub fn avoid_gateways(socket: impl AsFd) -> io::Result<()> {
 /// # Errors
 /// As setsockopt(2).
 pub fn limit_unsent(socket: impl AsFd, bytes: libc::c_int) -> io::Result<()> {
-    let (socket, length) = (socket.as_fd().as_raw_fd(), size_of::<libc::c_int>() as libc::socklen_t);
+    let socket = socket.as_fd().as_raw_fd();
+    let length = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: the kernel reads `length` bytes, which is the size of `bytes`.
     check(unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, (&raw const bytes).cast(), length) }).map(drop)
 }
@@ -104,7 +106,8 @@ pub fn prefer_second_listener(socket: impl AsFd) -> io::Result<()> {
     const SO_ATTACH_REUSEPORT_CBPF: libc::c_int = 51;
     let mut second = [Instruction { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k: 1 }];
     let program = libc::sock_fprog { len: 1, filter: second.as_mut_ptr() };
-    let (socket, length) = (socket.as_fd().as_raw_fd(), size_of::<libc::sock_fprog>() as libc::socklen_t);
+    let socket = socket.as_fd().as_raw_fd();
+    let length = size_of::<libc::sock_fprog>() as libc::socklen_t;
     // SAFETY: the kernel reads `program` and its one instruction, and copies them.
     check(unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, SO_ATTACH_REUSEPORT_CBPF, (&raw const program).cast(), length) }).map(drop)
 }
@@ -117,7 +120,8 @@ pub fn set_defaults() {
 
 /// Replaces the program of this process. Returns only if that fails.
 pub fn become_program(path: &CStr, arguments: &[CString], environment: &[CString]) -> io::Error {
-    let (arguments, environment) = (pointers(arguments), pointers(environment));
+    let arguments = pointers(arguments);
+    let environment = pointers(environment);
     // SAFETY: a NUL-terminated path and null-terminated arrays of NUL-terminated strings, which live until the call returns.
     match check(unsafe { libc::execve(path.as_ptr(), arguments.as_ptr(), environment.as_ptr()) }) {
         Ok(_) => io::ErrorKind::Other.into(),

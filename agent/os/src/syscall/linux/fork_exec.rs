@@ -105,7 +105,8 @@ impl HeldChild {
     pub fn fork(program: &Program, stdio: [&File; 3], group: Option<&File>) -> io::Result<HeldChild> {
         let (wait, go) = io::pipe()?;
         let (failure, tell) = io::pipe()?;
-        let (arguments, environment) = (pointers(&program.arguments), pointers(&program.environment));
+        let arguments = pointers(&program.arguments);
+        let environment = pointers(&program.environment);
         let raw = Raw {
             program,
             arguments: &arguments,
@@ -230,7 +231,9 @@ impl Raw<'_> {
             Err(step) => errno(step),
             Ok(false) => exit(),
             Ok(true) => {
-                let (path, arguments, environment) = (self.program.path.as_ptr(), self.arguments.as_ptr(), self.environment.as_ptr());
+                let path = self.program.path.as_ptr();
+                let arguments = self.arguments.as_ptr();
+                let environment = self.environment.as_ptr();
                 // SAFETY: a NUL-terminated path and null-terminated arrays of NUL-terminated strings, all prepared before the fork.
                 match self.apart {
                     None => unsafe { libc::execve(path, arguments, environment).into() },
@@ -329,7 +332,8 @@ pub(super) fn reset_signals() {
     // signals 32 and 33, which it reserves for itself. These two must be reset as well, because libc's posix_spawn leaves them ignored in
     // its children.
     let default = [0_u64; 4];
-    let (none, mask_bytes) = (ptr::null::<u64>(), 8_usize);
+    let none = ptr::null::<u64>();
+    let mask_bytes = 8_usize;
     for number in 1..=64 {
         // SAFETY: the kernel reads one sigaction, which fits into `default`. The call fails only for signals that cannot be ignored anyway.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, number as libc::c_int, default.as_ptr(), none, mask_bytes) };

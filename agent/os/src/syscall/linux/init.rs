@@ -157,7 +157,8 @@ pub fn become_init(child: u32) -> io::Error {
     let run = || {
         let mut file = File::from(rustix::fs::memfd_create("init", MemfdFlags::CLOEXEC)?);
         file.write_all(&program(child))?;
-        let (arguments, environment) = ([c"init".as_ptr(), ptr::null()], [ptr::null::<libc::c_char>()]);
+        let arguments = [c"init".as_ptr(), ptr::null()];
+        let environment = [ptr::null::<libc::c_char>()];
         // SAFETY: an empty path, which means the descriptor's own file, and null-terminated arrays of NUL-terminated strings.
         let answer = unsafe {
             libc::syscall(libc::SYS_execveat, file.as_raw_fd(), c"".as_ptr(), arguments.as_ptr(), environment.as_ptr(), libc::AT_EMPTY_PATH)
@@ -169,7 +170,9 @@ pub fn become_init(child: u32) -> io::Error {
 
 /// An ELF file (elf(5)) with one segment.
 fn program(child: u32) -> Vec<u8> {
-    let (start, place, end) = (&raw const disco_init, &raw const disco_init_child, &raw const disco_init_end);
+    let start = &raw const disco_init;
+    let place = &raw const disco_init_child;
+    let end = &raw const disco_init_end;
     let length = end.addr() - start.addr();
     // SAFETY: the bytes between the two symbols are the assembler code, which is constant.
     let mut code = unsafe { std::slice::from_raw_parts(start, length) }.to_vec();

@@ -25,7 +25,8 @@ pub fn tune_memory() {
 /// Allows or forbids transparent huge pages (`PR_SET_THP_DISABLE` in prctl(2)). Children inherit the setting, and it survives exec. Errors
 /// are ignored, because a kernel without huge pages may refuse the call.
 pub(super) fn set_huge_pages(allowed: bool) {
-    let (disable, none) = (libc::c_ulong::from(!allowed), 0 as libc::c_ulong);
+    let disable = libc::c_ulong::from(!allowed);
+    let none = 0 as libc::c_ulong;
     // SAFETY: the call takes no pointers, and is async-signal-safe.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disable, none, none, none) };
 }

@@ -43,7 +43,8 @@ pub fn open_tun(name: &str) -> io::Result<File> {
 /// # Errors
 /// As setsockopt(2).
 pub fn mark_socket(socket: impl AsFd, mark: u32) -> io::Result<()> {
-    let (socket, length) = (socket.as_fd().as_raw_fd(), size_of::<u32>() as libc::socklen_t);
+    let socket = socket.as_fd().as_raw_fd();
+    let length = size_of::<u32>() as libc::socklen_t;
     // SAFETY: the kernel reads `length` bytes, which is the size of `mark`.
     check(unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_MARK, (&raw const mark).cast(), length) }).map(drop)
 }
@@ -64,7 +65,8 @@ struct TcpInfo {
 /// # Errors
 /// It is no TCP socket.
 pub fn waits_for_reader(socket: impl AsFd) -> io::Result<bool> {
-    let (mut info, mut length) = (TcpInfo::default(), size_of::<TcpInfo>() as libc::socklen_t);
+    let mut info = TcpInfo::default();
+    let mut length = size_of::<TcpInfo>() as libc::socklen_t;
     // SAFETY: the kernel writes at most `length` bytes, and any bytes are a valid `TcpInfo`.
     check(unsafe { libc::getsockopt(socket.as_fd().as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &mut length) })?;
     Ok(info.backoff > 0 && info.unacknowledged == 0 && info.unanswered_probes < 3)

@@ -126,7 +126,8 @@ mod tests {
 
     fn confined() -> io::Result<()> {
         crate::syscall::set_soft_limit(crate::syscall::Resource::Core, Some(0))?;
-        let (listener, file) = (TcpListener::bind("127.0.0.1:0")?, tempfile::tempfile()?);
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let file = tempfile::tempfile()?;
         let visitor = TcpStream::connect(listener.local_addr()?)?;
         let (go, wait) = mpsc::channel::<()>();
         let older_thread = thread::spawn(move || wait.recv().err().and_then(|_| File::open("/dev/null").err()));

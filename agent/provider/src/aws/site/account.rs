@@ -54,7 +54,8 @@ impl AwsProvider {
 
     /// Tries the calls that create the cluster and those that end its costs. `vpc`: as for `ensure_group`.
     pub fn dry_runs(&self, parameters: &BTreeMap<String, String>, vpc: Option<&str>, with_address: bool, with_role: bool) -> Vec<Refusal> {
-        let (dry, mut refusals) = (self.client.dry_run(), Vec::new());
+        let dry = self.client.dry_run();
+        let mut refusals = Vec::new();
         let mut note = |action, is_exact, error: Option<Error>| {
             refusals.extend(error.filter(|error| !error.is_dry_run_passed()).map(|error| Refusal { action, is_exact, error }));
         };

@@ -35,7 +35,8 @@ impl AwsProvider {
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
     pub fn delete_billed(&self, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
-        let (machines, addresses) = (self.end_machines(tell), self.release_addresses(tell));
+        let machines = self.end_machines(tell);
+        let addresses = self.release_addresses(tell);
         Ok(machines? & addresses?)
     }
 

@@ -31,7 +31,8 @@ impl AwsProvider {
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
     pub fn set_disk_limit(&self, gib: u32) -> Result<(), ProviderError> {
-        let (role, wrong) = (self.name(), |error| aws_error("set the permissions of the nodes' role", error));
+        let role = self.name();
+        let wrong = |error| aws_error("set the permissions of the nodes' role", error);
         // Add the new policy first, so that existing disks can move at any moment.
         if gib > 0 {
             self.client.put_role_policy(&role, &format!("{PREFIX}{gib}"), &self.disk_policy(gib)).map_err(wrong)?;
@@ -57,7 +58,9 @@ impl AwsProvider {
 
     /// A node may create only empty gp3 disks with the cluster's tags, in the cluster's region. IAM cannot limit their number.
     fn disk_policy(&self, gib: u32) -> String {
-        let (partition, region, cluster) = (self.client.partition(), self.client.region(), self.cluster.to_string());
+        let partition = self.client.partition();
+        let region = self.client.region();
+        let cluster = self.cluster.to_string();
         let [volumes, instances] = ["volume", "instance"].map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*"));
         let [requested, existing] = ["Request", "Resource"].map(|of| move |tag: &str| format!("aws:{of}Tag/{tag}"));
         let policy = serde_json::json!({

@@ -147,7 +147,9 @@ impl AwsProvider {
     ///
     /// The permissions for the disks of volumes are in a second policy (`disk_policy.rs`).
     fn policy(&self, launch: &BTreeMap<String, String>) -> String {
-        let (partition, region, cluster) = (self.client.partition(), self.client.region(), self.cluster.to_string());
+        let partition = self.client.partition();
+        let region = self.client.region();
+        let cluster = self.cluster.to_string();
         let tag = tags::CLUSTER;
         let ec2 = |kinds: &[&str]| kinds.iter().map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*")).collect::<Vec<_>>();
         let value_of = |name: &str| launch.get(name).map(String::as_str).filter(|value| !value.is_empty()).unwrap_or("*");

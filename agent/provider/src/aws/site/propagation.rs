@@ -24,7 +24,8 @@ pub(crate) fn until_listed<T, E>(search: impl FnMut() -> Result<T, E>, is_comple
 
 /// Repeats a call while its answer `is_early`. Returns the last answer.
 pub(crate) fn repeat<T>(mut call: impl FnMut() -> T, is_early: impl Fn(&T) -> bool) -> T {
-    let (started, mut pause) = (Instant::now(), PAUSE_MIN);
+    let started = Instant::now();
+    let mut pause = PAUSE_MIN;
     loop {
         let answer = call();
         if !is_early(&answer) || started.elapsed() > UNKNOWN_MAX {

@@ -85,7 +85,8 @@ impl<const N: usize> Set<'_, N> {
     pub(in crate::container) fn make_for_notes(self, elements_max: u32, kept: Duration) -> Message {
         const EXPIRING_AND_CHANGED_BY_RULES: u32 = 0x30;
         const SWEPT_EVERY_MS: u32 = 60_000;
-        let (size, kept) = (Attributes::default().number(1, elements_max), (kept.as_millis() as u64).to_be_bytes());
+        let size = Attributes::default().number(1, elements_max);
+        let kept = (kept.as_millis() as u64).to_be_bytes();
         self.declare(EXPIRING_AND_CHANGED_BY_RULES, |set| set.nest(9, size).with(11, &kept).number(12, SWEPT_EVERY_MS))
     }
 
@@ -120,7 +121,8 @@ impl<const N: usize> Set<'_, N> {
     }
 
     fn filled(self, first: Message, elements: impl Iterator<Item = Attributes>) -> Vec<Message> {
-        let (mut messages, mut elements) = (vec![first], elements.peekable());
+        let mut messages = vec![first];
+        let mut elements = elements.peekable();
         while elements.peek().is_some() {
             let some = elements.by_ref().take(ELEMENTS_AT_ONCE).fold(Attributes::default(), |all, one| all.nest(1, one));
             messages.push(message(NEW_ELEMENTS, CREATE, IPV4, |list| self.named(list).nest(3, some)));

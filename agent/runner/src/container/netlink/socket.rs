@@ -97,7 +97,8 @@ pub(crate) fn ask_together(protocol: Protocol, messages: &[Message]) -> io::Resu
 /// acknowledge all messages.
 fn send(protocol: Option<Protocol>, messages: &[Message], last: usize) -> io::Result<()> {
     let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
-    let (mut bytes, mut expected) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut expected = 0;
     for (index, message) in messages.iter().enumerate() {
         let answered = last == messages.len() || index == last;
         expected += usize::from(answered);

@@ -41,7 +41,8 @@ pub(in crate::container) fn plug_in(
     plug: SwitchPort,
     host: IpAddr,
 ) -> Result<SwitchAttachment, RunnerError> {
-    let (mut switch, address) = (switch.lock(), plug.address);
+    let mut switch = switch.lock();
+    let address = plug.address;
     let hint = switch
         .plug_in(order.number, also_for_containers(plug, &order.spec, host), &options_of(order), host)
         .map_err(cannot("connect its network"))?;

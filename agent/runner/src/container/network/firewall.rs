@@ -125,10 +125,13 @@ fn all() -> Vec<Chain> {
 }
 
 fn read(chain: &[u8]) -> Option<Chain> {
-    let (family, found) = (*chain.first()?, attributes(chain.get(4..)?));
+    let family = *chain.first()?;
+    let found = attributes(chain.get(4..)?);
     let value = |wanted: u16| found.iter().find(|(kind, _)| *kind == wanted).map(|(_, value)| *value);
     let text = |wanted| Some(String::from_utf8_lossy(value(wanted)?).trim_end_matches('\0').to_owned());
-    let (table, name, kind) = (text(1)?, text(3)?, text(7)?);
+    let table = text(1)?;
+    let name = text(3)?;
+    let kind = text(7)?;
     let hook = attributes(value(4)?).into_iter().find(|(kind, _)| *kind == 1)?.1;
     let drops = value(5).is_some_and(|policy| policy == [0; 4]);
     let forwards = [nft::IPV4, nft::IPV6, INET].contains(&family) && kind == "filter" && hook == nft::FORWARD.to_be_bytes();

@@ -88,7 +88,8 @@ pub(in crate::container) fn make(
         };
         // A neighbour can send packets to our loopback addresses, and the kernel drops them only after these rules.
         let open_to = |callers| to_doors(&|door| door.callers == callers && !door.address.is_loopback());
-        let (mut from_outside, private) = (open_to(AllowedSources::Everybody), open_to(AllowedSources::Private));
+        let mut from_outside = open_to(AllowedSources::Everybody);
+        let private = open_to(AllowedSources::Private);
         if !private.is_empty() {
             // Containers have private addresses too. Here `accept` only means that the packet is not redirected.
             from_outside.push(rule().interface_in().is(PREFIX.as_bytes()).accept());

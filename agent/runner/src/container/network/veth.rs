@@ -174,7 +174,8 @@ pub(in crate::container) fn configure_loopback() -> io::Result<()> {
 /// # Errors
 /// As netlink(7).
 pub(super) fn lead_out(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<u32> {
-    let (index, anywhere) = (index_of("eth0")?, IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+    let index = index_of("eth0")?;
+    let anywhere = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     ask(None, &[up(index), address(index, own.into()), route(index, GATEWAY.into(), None), route(index, anywhere, Some(GATEWAY.into()))])?;
     if let Some(own) = own_6 {
         ask(None, &[address(index, own.into()), route(index, Ipv6Addr::UNSPECIFIED.into(), Some(GATEWAY_6.into()))])?;

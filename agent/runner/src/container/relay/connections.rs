@@ -62,7 +62,8 @@ pub(super) fn pass_on(ways: Vec<RelayListener>, end: impl Future<Output = ()>) {
 
 /// Returns only if the socket cannot be used at all.
 async fn accept(listener: TcpListener, target: Target, executor: &LocalExecutor<'static>) -> io::Result<()> {
-    let (listener, places) = (Async::new(listener)?, Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+    let listener = Async::new(listener)?;
+    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let place = places.acquire_arc().await;
         let Ok((visitor, _)) = listener.accept().await else {

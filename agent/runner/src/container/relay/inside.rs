@@ -33,7 +33,8 @@ pub(super) fn set_up(own: Ipv4Addr) -> Result<(TcpListener, UdpSocket), RunnerEr
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0").map_err(cannot("allow port 80 in its network"))?;
     let local = (Ipv4Addr::LOCALHOST, 0);
     let open = || {
-        let (connections, names) = (TcpListener::bind(local)?, UdpSocket::bind(local)?);
+        let connections = TcpListener::bind(local)?;
+        let names = UdpSocket::bind(local)?;
         let ports = (connections.local_addr()?.port(), names.local_addr()?.port());
         Ok::<_, std::io::Error>((connections, names, ports))
     };
@@ -46,7 +47,8 @@ pub(super) fn set_up(own: Ipv4Addr) -> Result<(TcpListener, UdpSocket), RunnerEr
 }
 
 fn redirect(own: Ipv4Addr, connections: u16, names: u16) -> std::io::Result<()> {
-    let (rule, relay) = (|| Rule::new(nft::IPV4), IpAddr::from(Ipv4Addr::LOCALHOST));
+    let rule = || Rule::new(nft::IPV4);
+    let relay = IpAddr::from(Ipv4Addr::LOCALHOST);
     let question = |transport| rule().destination().is(&NAME_SERVER.octets()).transport_is(transport).port().is(&veth::NAMES.to_be_bytes());
     let rules = vec![
         question(6).redirect(relay, connections),

@@ -30,12 +30,14 @@ const REFUSED: u8 = 5;
 
 /// Returns only if the socket cannot be used at all.
 pub(super) async fn serve_datagrams(socket: UdpSocket, member: &'static RelayMember, executor: &LocalExecutor<'static>) -> io::Result<()> {
-    let (socket, places) = (Rc::new(Async::new(socket)?), Arc::new(Semaphore::new(QUESTIONS_MAX)));
+    let socket = Rc::new(Async::new(socket)?);
+    let places = Arc::new(Semaphore::new(QUESTIONS_MAX));
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         let place = places.acquire_arc().await;
         let Ok((length @ HEADER_BYTES.., asker)) = socket.recv_from(&mut buffer).await else { continue };
-        let (question, socket) = (buffer[..length].to_vec(), socket.clone());
+        let question = buffer[..length].to_vec();
+        let socket = socket.clone();
         let reply = async move {
             let _place = place;
             let _ = socket.send_to(&answer(member, question, ask_by_udp).await, asker).await;

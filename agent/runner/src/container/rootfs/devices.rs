@@ -61,7 +61,8 @@ fn open_one((path, on_node): (String, String)) -> Result<Device, RunnerError> {
 fn all() -> impl Iterator<Item = String> {
     let found = fs::read_dir("/dev").into_iter().flatten().flatten();
     found.filter_map(|entry| {
-        let (kind, name) = (entry.file_type().ok()?, entry.file_name().into_string().ok()?);
+        let kind = entry.file_type().ok()?;
+        let name = entry.file_name().into_string().ok()?;
         let is_device = kind.is_dir() || kind.is_char_device() || kind.is_block_device();
         (is_device && !OWN.contains(&name.as_str())).then(|| format!("/dev/{name}"))
     })

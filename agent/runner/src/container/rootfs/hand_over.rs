@@ -35,7 +35,8 @@ pub(crate) fn take_files(tasks: &TaskRecords, order: &TaskOrder) -> Result<(), R
 /// because a runner of an earlier release has ended it.
 pub(in crate::container) fn earlier(tasks: &TaskRecords, order: &TaskOrder) -> Result<Option<PreviousContainer>, RunnerError> {
     let Some((number, _)) = order.follows.iter().find(|(_, what)| *what == HandOver::Volumes) else { return Ok(None) };
-    let (folder, task) = (tasks.folder(*number), tasks.read(*number).map_err(cannot("read the record of its predecessor"))?);
+    let folder = tasks.folder(*number);
+    let task = tasks.read(*number).map_err(cannot("read the record of its predecessor"))?;
     let Some((image, before)) = task.and_then(|task| task.image.zip(task.order.spec.container)) else { return Ok(None) };
     let mounts = order.spec.container.iter().flat_map(|container| container.takes_over(&before));
     let first_layer = |path: &String| match &before.mounts.iter().find(|mount| mount.path == *path)?.source {

@@ -77,7 +77,8 @@ impl OpenPart<'_> {
             }
             write_note(&took, b"")?;
         }
-        let (mut held, mut owner) = (None, 0);
+        let mut held = None;
+        let mut owner = 0;
         if let Some((layer, files)) = &self.layer {
             let from = AttachedMount::new(files)?;
             owner = fs::metadata(&*from)?.uid();
@@ -111,8 +112,10 @@ impl OpenPart<'_> {
         note: &Path,
         first: Option<&Path>,
     ) -> io::Result<Option<HeldFiles>> {
-        let (below, noted) = (Path::new(&self.part.below), fs::read_to_string(note).ok());
-        let (to, begun) = (join(place.volume, below), note.with_extension("begun"));
+        let below = Path::new(&self.part.below);
+        let noted = fs::read_to_string(note).ok();
+        let to = join(place.volume, below);
+        let begun = note.with_extension("begun");
         let is_missing = self.part.is_file && fs::symlink_metadata(&to).is_err();
         let used = self
             .part
@@ -121,7 +124,8 @@ impl OpenPart<'_> {
         if !is_missing && noted.as_deref() == Some(layer) && !begun.exists() {
             return Ok(None);
         }
-        let (mut all, new) = (listing(&place.notes.join(LISTING)), FileListing::of(from)?);
+        let mut all = listing(&place.notes.join(LISTING));
+        let new = FileListing::of(from)?;
         let mut last = all.part(below);
         match (first, delivered(&to)) {
             _ if is_missing => last = FileListing::default(),
@@ -175,11 +179,13 @@ pub(crate) struct OpenMerge {
 impl OpenMerge {
     /// Copies the files, unless the notes of the other volume say that this has happened.
     pub(in crate::container) fn carry_out(&self, volume: &Path, notes: &Path) -> io::Result<()> {
-        let (done, below) = (notes.join(&self.name), Path::new(&self.below));
+        let done = notes.join(&self.name);
+        let below = Path::new(&self.below);
         if done.exists() {
             return Ok(());
         }
-        let (from, to) = (AttachedMount::new(&self.files)?, join(volume, below));
+        let from = AttachedMount::new(&self.files)?;
+        let to = join(volume, below);
         let is_new = fs::read_dir(&to).map_or(true, |mut entries| entries.next().is_none());
         make_folders(volume, below)?;
         if is_new { copy::folder(&from, &to) } else { copy::entries(&from, &to) }?;

@@ -108,7 +108,8 @@ pub(in crate::container) fn open<'a>(root: &'a RootPlan, before: Option<&OwnedFd
     let RootPlan { mounts, places, .. } = root;
     // Opening a new volume locks it. The map sorts the volumes, so that all containers take these locks in the same order.
     let firsts: BTreeMap<&MountOrigin, &PlannedMount> = mounts.iter().rev().map(|mount| (&mount.source, mount)).collect();
-    let (mut folders, mut volumes) = (BTreeMap::new(), BTreeMap::new());
+    let mut folders = BTreeMap::new();
+    let mut volumes = BTreeMap::new();
     for (source, mount) in firsts {
         if let MountOrigin::Volume { project, name } = source {
             let (folder, volume) = open_volume(root, mount, (project, name), before)?;
@@ -145,7 +146,8 @@ pub(in crate::container) fn open<'a>(root: &'a RootPlan, before: Option<&OwnedFd
     let is_needed =
         |mount: &&PlannedMount| !matches!(mount.source, MountOrigin::KeySocket(_)) || sockets.is_some() || root.surroundings.keys.is_some();
     let mounts = mounts.iter().filter(is_needed).map(open).collect::<Result<Vec<_>, RunnerError>>()?;
-    let (copies, held) = (format!("{}/{COPIES}", places.task), format!("{}/{HELD}", places.task));
+    let copies = format!("{}/{COPIES}", places.task);
+    let held = format!("{}/{HELD}", places.task);
     let copies = mounts.iter().any(|open| matches!(open.mount.source, MountOrigin::Layer(_))).then(|| {
         tree(&fs::create_dir_all(&copies).and_then(|()| File::open(&copies)).map_err(cannot("make a folder for its files"))?.into())
     });
@@ -169,8 +171,8 @@ fn open_volume(
             let Some(files) = before.filter(|_| root.before.iter().any(|before| before.paths.contains_key(&mount.path))) else {
                 return Ok(InitialContent::Image);
             };
-            let (flags, resolve) =
-                (OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS);
+            let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+            let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
             match openat2(files, &*mount.path, flags, Mode::empty(), resolve) {
                 Err(Errno::NOENT | Errno::NOTDIR) => Ok(InitialContent::Image),
                 opened => tree(&opened.map_err(cannot(format!("open {} of its predecessor", mount.path)))?).map(InitialContent::Earlier),
@@ -226,7 +228,8 @@ fn content_of(places: &HostPaths, layer: &str) -> Result<OwnedFd, RunnerError> {
 
 /// The daemon owns this folder, so a link there must not lead root elsewhere.
 fn key_socket_of(places: &HostPaths, task: u64) -> io::Result<OwnedFd> {
-    let (path, flags) = (format!("{}/{task}", key_socket::FOLDER), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC);
+    let path = format!("{}/{task}", key_socket::FOLDER);
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     Ok(openat2(File::open(&places.daemon)?, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
 
@@ -288,7 +291,8 @@ pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&ProcessUs
         for open in parts {
             let Some(part) = open.part.take() else { continue };
             let writer = who.filter(|_| !open.mount.read_only);
-            let (written, place) = (part.written, PartMountPoint { volume: &seen, notes: &notes, at: Path::new(&open.mount.path), writer });
+            let written = part.written;
+            let place = PartMountPoint { volume: &seen, notes: &notes, at: Path::new(&open.mount.path), writer };
             let (tree, files) = part.prepare(&place).map_err(cannot(format!("bring {written} into its volume")))?;
             open.tree = Some(tree);
             held.extend(files);
@@ -317,7 +321,8 @@ pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&ProcessUs
 /// Layers are shared between containers. So a container gets a copy of its own if it may write to a file, or if its user could not read
 /// all files. The copy stays with the container's own files. Returns what is to be mounted.
 fn own_copy(from: &Path, mount: &PlannedMount, copies: &Path, who: Option<&ProcessUser>) -> io::Result<File> {
-    let (about, to) = (fs::metadata(from)?, copies.join(copy_name(&mount.path)));
+    let about = fs::metadata(from)?;
+    let to = copies.join(copy_name(&mount.path));
     if !mount.read_only && about.is_dir() {
         return Err(io::Error::other("the folder can only be attached with `:ro`"));
     }

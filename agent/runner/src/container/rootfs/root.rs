@@ -160,7 +160,8 @@ fn console() -> io::Result<OwnedFd> {
 /// Lays the container's own files over the layers of the image. They are still there if the task or its predecessor has run before.
 fn overlay(root: &RootPlan, nodev: MountFlags) -> Result<(), RunnerError> {
     let HostPaths { task, .. } = &root.places;
-    let (upper, work) = (format!("{task}/{UPPER}"), format!("{task}/work"));
+    let upper = format!("{task}/{UPPER}");
+    let work = format!("{task}/work");
     if !Path::new(&upper).exists() {
         // `upper` determines the mode of `/`. Make it accessible to all users, so that a program that does not run as root can enter `/`.
         let made = fs::create_dir(&upper).and_then(|()| fs::set_permissions(&upper, Permissions::from_mode(0o755)));
@@ -195,7 +196,8 @@ fn stack(root: &RootPlan, layers: &[String], upper: &str, work: Option<&str>, na
     });
     let lower = lower.collect::<Result<Vec<OwnedFd>, String>>()?;
     let own = |path| folder(path).map_err(cannot("open its folder"));
-    let (upper, work) = (own(upper)?, work.map(own).transpose()?);
+    let upper = own(upper)?;
+    let work = work.map(own).transpose()?;
     // All options together have to fit into 4096 bytes, so the layers are named by the numbers of their descriptors.
     chdir("/proc/self/fd").map_err(cannot("enter /proc/self/fd"))?;
     let lower = lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect::<Vec<_>>().join(":");

@@ -57,7 +57,8 @@ pub(in crate::container) const ALL: u64 = u64::MAX;
 pub(in crate::container) fn set(added: &[String], dropped: &[String]) -> Result<u64, String> {
     let bits = |names: &[String]| names.iter().filter(|name| *name != "ALL").try_fold(0, |set, name| Ok::<u64, String>(set | bit(name)?));
     let has_all = |names: &[String]| names.iter().any(|name| name == "ALL");
-    let (add, drop) = (bits(added)?, bits(dropped)?);
+    let add = bits(added)?;
+    let drop = bits(dropped)?;
     Ok(match (has_all(added), has_all(dropped)) {
         (true, _) => ALL & !drop,
         (false, true) => add,

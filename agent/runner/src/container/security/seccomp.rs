@@ -100,8 +100,8 @@ pub(in crate::container) fn filter(capabilities: u64) -> Vec<Instruction> {
     let native = judge(&calls, number(SYS_clone), has("SYS_ADMIN"));
     let mut program = vec![load(ARCHITECTURE), jump(BPF_JEQ, MACHINE, 0, 1)];
     // Skip the 32-bit part with an unconditional jump, because a conditional jump can skip at most 255 instructions.
-    let (other, length) =
-        (judge(&calls_32, CLONE_32, has("SYS_ADMIN")), |part: &[Instruction]| u32::try_from(part.len()).expect("it is short"));
+    let other = judge(&calls_32, CLONE_32, has("SYS_ADMIN"));
+    let length = |part: &[Instruction]| u32::try_from(part.len()).expect("it is short");
     program.push(jump(BPF_JA, length(&other) + 2, 0, 0));
     // Refuse all calls of any third architecture, because its calls have different numbers.
     program.extend([jump(BPF_JEQ, MACHINE_32, 1, 0), refuse(ENOSYS)]);

@@ -73,7 +73,9 @@ pub(in crate::container) fn entries(from: &Path, to: &Path) -> io::Result<()> {
 fn content(from: &Path, to: &Path, device: u64, linked: &mut BTreeMap<(u64, u64), PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (from, to, about) = (entry.path(), to.join(entry.file_name()), entry.metadata()?);
+        let from = entry.path();
+        let to = to.join(entry.file_name());
+        let about = entry.metadata()?;
         if about.is_dir() && about.dev() == device {
             make_folder(&to)?;
             content(&from, &to, device, linked)?;
@@ -127,8 +129,10 @@ pub(crate) fn make_way(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn begins_with(whole: &Path, begin: &Path) -> io::Result<bool> {
-    let (mut whole, mut begin) = (File::open(whole)?, File::open(begin)?);
-    let (mut one, mut other) = (vec![0; 64 << 10], vec![0; 64 << 10]);
+    let mut whole = File::open(whole)?;
+    let mut begin = File::open(begin)?;
+    let mut one = vec![0; 64 << 10];
+    let mut other = vec![0; 64 << 10];
     loop {
         let length = begin.read(&mut one)?;
         if length == 0 || whole.read_exact(&mut other[..length]).is_err() || one[..length] != other[..length] {
@@ -177,7 +181,8 @@ pub(in crate::container) fn attributes(from: &Path, to: &Path, about: &Metadata)
         fs::set_permissions(to, about.permissions())?;
     }
     if llistxattr(from, &mut [0_u8; 0][..]).is_ok_and(|length| length > 0) {
-        let (mut names, mut value) = (vec![0_u8; ATTRIBUTE_BYTES_MAX], vec![0_u8; ATTRIBUTE_BYTES_MAX]);
+        let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
+        let mut value = vec![0_u8; ATTRIBUTE_BYTES_MAX];
         let length = llistxattr(from, &mut names[..])?;
         let is_kept =
             |name: &&[u8]| [&b"user."[..], b"system.posix_acl_", b"security.capability"].iter().any(|kind| name.starts_with(kind));

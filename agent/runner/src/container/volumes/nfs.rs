@@ -29,7 +29,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Returns a mount that is attached nowhere. After an error, this process must end: only that interrupts the kernel's attempt.
 pub(in crate::container) fn open(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
-    let ((done, outcome), wanted) = (mpsc::channel(), share.clone());
+    let (done, outcome) = mpsc::channel();
+    let wanted = share.clone();
     thread::Builder::new().spawn(move || drop(done.send(mount(&wanted, runner_pid)))).map_err(cannot("start a thread"))?;
     let mounted = outcome.recv_timeout(PATIENCE).unwrap_or_else(|_| Err(format!("no answer within {} s", PATIENCE.as_secs()).into()));
     let mounted = mounted.map_err(|error| error.during(format!("mount the NFS share {}", share.source)))?;

@@ -56,7 +56,8 @@ pub(in crate::container) struct FileListing(#[n(0)] BTreeMap<ByteVec, Entry>);
 
 impl FileListing {
     pub(in crate::container) fn of(top: &Path) -> io::Result<FileListing> {
-        let (mut listing, mut open) = (FileListing::default(), vec![PathBuf::new()]);
+        let mut listing = FileListing::default();
+        let mut open = vec![PathBuf::new()];
         while let Some(name) = open.pop() {
             let path = join(top, &name);
             let about = fs::symlink_metadata(&path)?;
@@ -140,9 +141,12 @@ impl UploadDelivery<'_> {
 
     /// The paths at which the delivery would destroy something that only the volume has.
     pub(in crate::container) fn losses(&self) -> io::Result<Vec<PathBuf>> {
-        let (mut lost, mut deleted) = (Vec::new(), Vec::new());
+        let mut lost = Vec::new();
+        let mut deleted = Vec::new();
         for name in self.changed() {
-            let (last, new, now) = (self.last.content(name), self.new.content(name), self.now(path_of(name))?);
+            let last = self.last.content(name);
+            let new = self.new.content(name);
+            let now = self.now(path_of(name))?;
             match now.as_ref() {
                 now if now == new || now.is_none() => {}
                 // A deleted folder stays as long as the service has files in it.
@@ -228,14 +232,16 @@ impl UploadDelivery<'_> {
 
     /// `owners`: files of the first user go to the second.
     fn put(&self, name: &Path, owners: Option<((u32, u32), (u32, u32))>) -> io::Result<()> {
-        let (from, to) = (join(self.from, name), join(self.to, name));
+        let from = join(self.from, name);
+        let to = join(self.to, name);
         let about = fs::symlink_metadata(&from)?;
         let suit = |path: &Path, about: &fs::Metadata| match owners {
             Some(((owner, _), (uid, gid))) if owner == about.uid() && owner != uid => lchown(path, Some(uid), Some(gid)),
             _ => Ok(()),
         };
         let folder = |name: &Path, is_changed: bool| {
-            let (from, to) = (join(self.from, name), join(self.to, name));
+            let from = join(self.from, name);
+            let to = join(self.to, name);
             if fs::symlink_metadata(&to).is_ok_and(|there| !there.is_dir()) {
                 fs::remove_file(&to)?;
             }
@@ -278,7 +284,8 @@ fn content_of(path: &Path, about: &fs::Metadata) -> io::Result<Content> {
     }
     // A running service could put a pipe in its place, which would block a plain open(2).
     let mut file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path)?;
-    let (mut hash, mut piece) = (Context::new(&SHA256), [0; 16 << 10]);
+    let mut hash = Context::new(&SHA256);
+    let mut piece = [0; 16 << 10];
     loop {
         match file.read(&mut piece)? {
             0 => return Ok(Content::File(hash.finish().as_ref().to_vec().into())),
@@ -361,7 +368,9 @@ mod tests {
                 folder(&from, files);
                 FileListing::of(&from).unwrap()
             };
-            let (expected, before, wanted) = (listing(after), listing(last), listing(new));
+            let expected = listing(after);
+            let before = listing(last);
+            let wanted = listing(new);
             folder(&to, volume);
             let delivery = UploadDelivery { from: &from, to: &to, last: &before, new: &wanted };
             let losses: Vec<_> = delivery.losses().unwrap().iter().map(|path| path.display().to_string()).collect();

@@ -55,7 +55,8 @@ pub(in crate::spec) fn read(fields: &Fields, around: ContainerOptions, container
         container.tmpfs.push(path);
     }
     for (path, value) in entries(fields, "files")? {
-        let (at, path) = (format!("files.{}", cut(path)), inside("files", path)?);
+        let at = format!("files.{}", cut(path));
+        let path = inside("files", path)?;
         let value = match value.get("content") {
             Some(content) => {
                 around.files.insert(path.clone(), rights(&at, value)?);
@@ -120,7 +121,8 @@ fn limit(at: &str, value: &Value) -> Result<Ulimit, String> {
 
 fn rights(at: &str, value: &Value) -> Result<FilePermissions, String> {
     let fields = Fields::of(value, &format!("{at}."), &["content", "uid", "gid", "mode", "adapt"], &[])?;
-    let (id, usual) = (|at: &str, value: &Value| integer(at, value, 0, u32::MAX - 1), FilePermissions::default());
+    let id = |at: &str, value: &Value| integer(at, value, 0, u32::MAX - 1);
+    let usual = FilePermissions::default();
     let mode = |at: &str, value: &Value| {
         let mode = value.as_str().and_then(|text| u32::from_str_radix(text, 8).ok()).filter(|mode| *mode <= 0o777);
         mode.ok_or_else(|| format!("`{at}` must be a string of octal digits like \"600\", not {}", shown(value)))

@@ -174,8 +174,8 @@ fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
         _ if source.starts_with('.') => {
             // `disco` refuses a path above the project folder, unless the nodes are on its machine.
             let parts = source.split('/').filter(|part| !matches!(*part, "" | "."));
-            let (above, rest): (Vec<&str>, Vec<&str>) =
-                (parts.clone().take_while(|part| *part == "..").collect(), parts.skip_while(|part| *part == "..").collect());
+            let above: Vec<&str> = parts.clone().take_while(|part| *part == "..").collect();
+            let rest: Vec<&str> = parts.skip_while(|part| *part == "..").collect();
             let path = plain_path(&format!("./{}", rest.join("/"))).map(|_| format!("./{}", [above, rest].concat().join("/")));
             let outside = || format!("`{at}`: `{}` must be a path like ./site or ../site", cut(source));
             MountSource::Local(LocalFiles::new(path.ok_or_else(outside)?))

@@ -178,7 +178,7 @@ fn is_word(text: &str, signs: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::check_owners;
-    use crate::spec::{container::options::tests::options, parse};
+    use crate::spec::{container::container_options::tests::options, parse};
     use serde_json::json;
 
     #[test]

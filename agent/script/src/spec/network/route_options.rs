@@ -119,7 +119,8 @@ fn auth(at: &str, value: &Value) -> Result<ForwardAuth, String> {
     if !path.starts_with('/') || path.len() > PATH_BYTES_MAX || !path.chars().all(|c| c.is_ascii_graphic() && !"#\"<>`".contains(c)) {
         return Err(format!("`{at}.path` must be like \"/verify?group=staff\", not \"{}\"", cut(&path)));
     }
-    let (at, names) = (format!("{at}.headers"), fields.read("headers", texts)?.unwrap_or_default());
+    let at = format!("{at}.headers");
+    let names = fields.read("headers", texts)?.unwrap_or_default();
     if names.len() > HEADERS_MAX {
         return Err(format!("`{at}` may have at most {HEADERS_MAX} names"));
     }

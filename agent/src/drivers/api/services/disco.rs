@@ -116,7 +116,8 @@ impl Disco for DiscoService {
     async fn logs(&self, request: Request<v1::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let principal = self.0.authorizer.reader_of_logs(&request, &request.get_ref().service)?;
         self.0.activity.note(ActivityKind::Asked);
-        let (api, (caller, wanted)) = (self.0.clone(), split_caller(request));
+        let api = self.0.clone();
+        let (caller, wanted) = split_caller(request);
         let service = wanted.service.clone();
         let allowed = move || api.authorizer.reader_of_logs(&caller, &service).map(drop);
         Ok(Response::new(logs::while_allowed(logs::merged(self.0.clone(), principal, wanted).await?, allowed)))
@@ -155,7 +156,8 @@ impl Disco for DiscoService {
     async fn push_image(&self, request: Request<tonic::Streaming<v1::ImagePiece>>) -> Result<Response<Self::PushImageStream>, Status> {
         let principal = self.0.authorizer.admin_manager_or_deployer(&request, "push images")?;
         self.0.activity.note(ActivityKind::Asked);
-        let (api, (caller, pieces)) = (self.0.clone(), split_caller(request));
+        let api = self.0.clone();
+        let (caller, pieces) = split_caller(request);
         let allowed = move || api.authorizer.admin_manager_or_deployer(&caller, "push images").map(drop);
         Ok(Response::new(logs::while_allowed(push::push(&self.0, principal, pieces).await?, allowed)))
     }
@@ -165,7 +167,8 @@ impl Disco for DiscoService {
     async fn volume(&self, request: Request<tonic::Streaming<v1::VolumeInput>>) -> Result<Response<Self::VolumeStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "see and fill volumes")?;
         self.0.activity.note(ActivityKind::Asked);
-        let (api, (caller, input)) = (self.0.clone(), split_caller(request));
+        let api = self.0.clone();
+        let (caller, input) = split_caller(request);
         let allowed = move || api.authorizer.admin_or_manager(&caller, "see and fill volumes").map(drop);
         Ok(Response::new(logs::while_allowed(volumes::anywhere(&self.0, principal, input).await?, allowed)))
     }
@@ -175,7 +178,8 @@ impl Disco for DiscoService {
     async fn exec(&self, request: Request<tonic::Streaming<v1::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "run programs in tasks")?;
         self.0.activity.note(ActivityKind::Asked);
-        let (api, (caller, input)) = (self.0.clone(), split_caller(request));
+        let api = self.0.clone();
+        let (caller, input) = split_caller(request);
         let allowed = move || api.authorizer.admin_or_manager(&caller, "run programs in tasks").map(drop);
         Ok(Response::new(logs::while_allowed(exec::anywhere(&self.0, principal, input).await?, allowed)))
     }
@@ -185,7 +189,8 @@ impl Disco for DiscoService {
     async fn tunnel(&self, request: Request<tonic::Streaming<v1::TunnelPiece>>) -> Result<Response<Self::TunnelStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "connect to tasks")?;
         self.0.activity.note(ActivityKind::Asked);
-        let (api, (caller, input)) = (self.0.clone(), split_caller(request));
+        let api = self.0.clone();
+        let (caller, input) = split_caller(request);
         let allowed = move || api.authorizer.admin_or_manager(&caller, "connect to tasks").map(drop);
         Ok(Response::new(logs::while_allowed(tunnel::anywhere(&self.0, principal, input).await?, allowed)))
     }

@@ -147,7 +147,8 @@ impl Peer for PeerService {
 
     async fn task_logs(&self, request: Request<v1::LogsRequest>) -> Result<Response<Self::TaskLogsStream>, Status> {
         self.0.authorizer.manager(&request, "read logs")?;
-        let (api, (caller, wanted)) = (self.0.clone(), crate::drivers::api::split_caller(request));
+        let api = self.0.clone();
+        let (caller, wanted) = crate::drivers::api::split_caller(request);
         let allowed = move || api.authorizer.manager(&caller, "read logs").map(drop);
         Ok(Response::new(logs::while_allowed(logs::here(&self.0, &wanted).await?, allowed)))
     }
@@ -186,7 +187,8 @@ impl Peer for PeerService {
 
     async fn node_volume(&self, request: Request<Streaming<v1::VolumeInput>>) -> Result<Response<Self::NodeVolumeStream>, Status> {
         self.0.authorizer.manager(&request, "see and fill volumes")?;
-        let (api, (caller, input)) = (self.0.clone(), crate::drivers::api::split_caller(request));
+        let api = self.0.clone();
+        let (caller, input) = crate::drivers::api::split_caller(request);
         let allowed = move || api.authorizer.manager(&caller, "see and fill volumes").map(drop);
         Ok(Response::new(logs::while_allowed(volumes::here(&self.0, input).await?, allowed)))
     }
@@ -195,7 +197,8 @@ impl Peer for PeerService {
 
     async fn task_exec(&self, request: Request<Streaming<v1::ExecInput>>) -> Result<Response<Self::TaskExecStream>, Status> {
         self.0.authorizer.manager(&request, "run programs in tasks")?;
-        let (api, (caller, input)) = (self.0.clone(), crate::drivers::api::split_caller(request));
+        let api = self.0.clone();
+        let (caller, input) = crate::drivers::api::split_caller(request);
         let allowed = move || api.authorizer.manager(&caller, "run programs in tasks").map(drop);
         Ok(Response::new(logs::while_allowed(exec::here(&self.0, input).await?, allowed)))
     }
@@ -204,7 +207,8 @@ impl Peer for PeerService {
 
     async fn task_tunnel(&self, request: Request<Streaming<v1::TunnelPiece>>) -> Result<Response<Self::TaskTunnelStream>, Status> {
         self.0.authorizer.manager(&request, "connect to tasks")?;
-        let (api, (caller, input)) = (self.0.clone(), crate::drivers::api::split_caller(request));
+        let api = self.0.clone();
+        let (caller, input) = crate::drivers::api::split_caller(request);
         let allowed = move || api.authorizer.manager(&caller, "connect to tasks").map(drop);
         Ok(Response::new(logs::while_allowed(tunnel::here(&self.0, input).await?, allowed)))
     }
@@ -228,7 +232,8 @@ impl Peer for PeerService {
 
     async fn image_file(&self, request: Request<v1::ImageFileRequest>) -> Result<Response<Self::ImageFileStream>, Status> {
         self.0.authorizer.node(&request)?;
-        let (api, (caller, wanted)) = (self.0.clone(), crate::drivers::api::split_caller(request));
+        let api = self.0.clone();
+        let (caller, wanted) = crate::drivers::api::split_caller(request);
         let allowed = move || api.authorizer.node(&caller).map(drop);
         Ok(Response::new(logs::while_allowed(images::file(&self.0, wanted).await?, allowed)))
     }
@@ -246,7 +251,8 @@ impl Peer for PeerService {
         if !is_own_task {
             self.0.authorizer.manager(&request, "forward requests").map_err(refusal::of_forwarding_node)?;
         }
-        let (request, principal) = (request.into_inner(), principal?);
+        let request = request.into_inner();
+        let principal = principal?;
         let wire = request.request.ok_or_else(|| refusal::refuse("invalid", "`request` is missing"))?;
         let reply = self.0.settle_here(&principal, &wire).await?;
         Ok(Response::new(v1::ForwardReply { reply: Some(reply) }))

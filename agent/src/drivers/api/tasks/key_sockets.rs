@@ -76,7 +76,8 @@ impl KeySockets {
         if self.open.contains_key(&task) {
             return;
         }
-        let (folder, spawner) = (self.folder_of(task), api.peers.spawner().clone());
+        let folder = self.folder_of(task);
+        let spawner = api.peers.spawner().clone();
         let listen = |name: &str| {
             listen(&folder, name).inspect_err(|error| log::error!("cannot make {name} for task {}.{}: {error}", order.service, task.0)).ok()
         };

@@ -17,7 +17,8 @@ pub(crate) fn measure(api: &Arc<Api>, id: u64, nodes: Vec<(NodeId, String)>) {
         let own = api.clone();
         api.peers.spawner().0.spawn(async move { Some((node, counters(usage::of_node(&own, node, &address).await.ok()?))) })
     };
-    let (asked, own): (Vec<_>, _) = (nodes.into_iter().map(ask).collect(), api.clone());
+    let asked: Vec<_> = nodes.into_iter().map(ask).collect();
+    let own = api.clone();
     let collected = async move {
         let mut nodes = BTreeMap::new();
         for answer in asked {

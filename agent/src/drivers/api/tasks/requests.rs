@@ -22,7 +22,9 @@ pub(super) fn here(
         "" => None,
         task => Some(number(task).ok_or_else(|| refuse("invalid", format!("`{task}` is not a task")))?),
     };
-    let (service, since_ms, newest) = (request.service.clone(), request.since_ms, request.tail);
+    let service = request.service.clone();
+    let since_ms = request.since_ms;
+    let newest = request.tail;
     let reading = Reading {
         api: api.clone(),
         wanted: RequestFilter { service, task, since_ms, newest, after: 0 },

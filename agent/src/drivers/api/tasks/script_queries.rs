@@ -27,7 +27,10 @@ pub(crate) async fn logs(api: &Arc<Api>, principal: Principal, project: &Project
     let since_ms = args["since"].as_u64().map_or(0, |ms| wall_ms().saturating_sub(ms));
     let request = v1::LogsRequest { service, since_ms, tail: tail as u32, ..Default::default() };
     let mut stream = logs::merged(api.clone(), principal, request).await.map_err(|status| status.message().to_owned())?;
-    let (mut lines, mut failures, mut bytes, mut count) = (VecDeque::new(), Vec::new(), 0, 0);
+    let mut lines = VecDeque::new();
+    let mut failures = Vec::new();
+    let mut bytes = 0;
+    let mut count = 0;
     while let Some(line) = stream.try_next().await.map_err(|status| status.message().to_owned())? {
         // Such a line says that a node did not answer, and must not be pushed out.
         if line.task.is_empty() {

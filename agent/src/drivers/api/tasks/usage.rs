@@ -60,7 +60,8 @@ pub(crate) async fn here(api: &Api) -> Result<v1::NodeUsage, Status> {
     let task = |usage: TaskUsage| v1::TaskUsage { task: usage.task, memory: usage.memory, busy_us: usage.busy_us };
     let tasks = usage.tasks.into_iter().map(task).collect();
     let visitors = api.ingress.counts().await.into_iter().map(visitors).collect();
-    let (links, public) = (links.into_iter().map(link).collect(), Some(public(api.ingress.facts())));
+    let links = links.into_iter().map(link).collect();
+    let public = Some(public(api.ingress.facts()));
     Ok(v1::NodeUsage { tasks, links, public, visitors, visitor_load: api.ingress.load().await.map(load), ..machine })
 }
 
@@ -96,7 +97,8 @@ fn link(facts: LinkStatistics) -> v1::LinkUsage {
 /// Returns the whole machine's memory and processor time, and the size of the disk that holds this folder.
 fn of_machine(folder: &Path) -> v1::NodeUsage {
     let (disk, disk_free) = free_space::size(folder).unwrap_or_default();
-    let (memory, machine::CpuTimes { cpus, busy_us }) = (machine::memory(), machine::busy());
+    let memory = machine::memory();
+    let machine::CpuTimes { cpus, busy_us } = machine::busy();
     let memory_used = memory.saturating_sub(machine::memory_available());
     let host = Some(v1::Host { kernel: machine::kernel(), controllers: machine::controllers(), wall_ms: wall_clock::wall_ms() });
     v1::NodeUsage { host, answered: true, memory, memory_used, busy_us, cpus, disk, disk_free, ..Default::default() }

@@ -99,7 +99,8 @@ impl Modules {
         for (from, module) in &self.0 {
             for path in &module.uses {
                 let Some(to) = self.resolve(from, path, 0) else { continue };
-                let (from, to) = (self.without_subjects(from), self.without_subjects(&to));
+                let from = self.without_subjects(from);
+                let to = self.without_subjects(&to);
                 let shared = from.iter().zip(&to).take_while(|(one, other)| one == other).count();
                 if let (Some(one), Some(other)) = (from.get(shared), to.get(shared)) {
                     let graph = graphs.entry(from[..shared].to_vec()).or_default();

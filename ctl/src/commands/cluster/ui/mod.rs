@@ -128,7 +128,8 @@ fn newest_copy(volume: &v1::Volume, status: &v1::Status) -> Value {
 }
 
 fn version(project: &str, version: &v1::Version) -> Value {
-    let (v1::Version { number, applied_ms, state, commit, .. }, changes) = (version, versions::changes(version));
+    let v1::Version { number, applied_ms, state, commit, .. } = version;
+    let changes = versions::changes(version);
     json!({ "project": project, "number": number, "at_ms": applied_ms, "state": state, "commit": commit, "changes": changes })
 }
 

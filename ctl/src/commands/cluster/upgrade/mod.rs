@@ -52,7 +52,8 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
     session.remember(&status).await;
     let progress = Progress::new(session.out);
     let mut programs = Programs::new(&session, &wish);
-    let (mut steps, mut seen) = (Vec::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut seen = Vec::new();
     // A node that does not accept connections must not block the upgrade of the others. Such a node might run an older release that cannot
     // connect to a manager to receive the upgrade's requests.
     let mut skipped = Vec::new();

@@ -11,7 +11,9 @@ const LOOK: Duration = Duration::from_millis(200);
 
 /// `nodes`: each with whether its previous release renewed these processes.
 pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&v1::Node, bool)]) {
-    let (began, mut old, mut unaware) = (Instant::now(), Vec::new(), Vec::new());
+    let began = Instant::now();
+    let mut old = Vec::new();
+    let mut unaware = Vec::new();
     for (node, did_renew) in nodes {
         loop {
             match look(client, node, "").await {

@@ -45,7 +45,8 @@ pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Ve
         return Ok(());
     };
     let site = site_of(&cluster.provider)?;
-    let (mut failures, mut advice) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
+    let mut failures = Vec::new();
+    let mut advice = BTreeMap::<String, Vec<String>>::new();
     for WantedProgram { node, sha256, program } in old {
         // `sha256` may come from a node and is passed to a root shell, so check that it is a valid digest.
         let renewed = match Digest::parse(&sha256) {

@@ -59,7 +59,8 @@ fn wrap(to: &mut File, layer: &Path, tag: &str, architecture: &str) -> io::Resul
     let files = json!({ "type": "layers", "diff_ids": [digest] });
     let config = json!({ "architecture": processor, "os": "linux", "config": run, "rootfs": files }).to_string();
     let layers = json!([{ "mediaType": kind("layer.v1.tar"), "digest": digest, "size": layer.metadata()?.len() }]);
-    let (own, of_config) = (kind("manifest.v1+json"), part("config.v1+json", &config));
+    let own = kind("manifest.v1+json");
+    let of_config = part("config.v1+json", &config);
     let manifest = json!({ "schemaVersion": 2, "mediaType": own, "config": of_config, "layers": layers }).to_string();
     let mut listed = part("manifest.v1+json", &manifest);
     let name = format!("docker.io/library/{tag}");

@@ -61,7 +61,8 @@ impl DryRunResult {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let (declaration, mut all) = (&self.declared.declaration, self.declared.warnings.clone());
+        let declaration = &self.declared.declaration;
+        let mut all = self.declared.warnings.clone();
         let names = declaration.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
         for name in names.cloned().collect::<BTreeSet<_>>().difference(&declaration.local_images()) {
             all.push(format!("the nodes must fetch {name}: an image carries only archives and builds of this folder"));
@@ -92,7 +93,8 @@ impl DryRunResult {
             File::create(&path).map_err(unwritable(&path))
         };
         let specs = || declaration.services.values();
-        let (written, roots) = (local_files::written(specs()), VolumeRoots::new(specs(), &Default::default()));
+        let written = local_files::written(specs());
+        let roots = VolumeRoots::new(specs(), &Default::default());
         let wanted = |path: String| v1::WantedFiles {
             written: written.contains(&path) || roots.part_of(&path, false).is_some(),
             has_volume: false,
@@ -121,7 +123,8 @@ impl DryRunResult {
 /// Nobody watches when the first node applies the project, so its mistakes must show now. `modules` name the packed files.
 fn check(out: Out, mut declaration: Declaration, modules: &Modules) -> Result<(), Failure> {
     let refused = |why: String| Failure::negative("the cluster would refuse this project").because(plain(&why));
-    let (list, secrets) = (local_files::FileList::of(&modules.texts), modules.request(&ProjectName::FIRST).secrets);
+    let list = local_files::FileList::of(&modules.texts);
+    let secrets = modules.request(&ProjectName::FIRST).secrets;
     list.resolve(&mut declaration.services, Some(&Default::default()), &BTreeSet::new()).map_err(|why| refused(why.into()))?;
     let needed: BTreeSet<&str> = declaration.services.values().flat_map(|spec| spec.secrets()).collect();
     for name in needed.into_iter().filter(|name| secrets.iter().all(|secret| secret.name != *name)) {

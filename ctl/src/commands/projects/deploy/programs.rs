@@ -61,7 +61,8 @@ pub async fn run(mut command: Command, stdout: Stdio, mut tell: impl FnMut(&str)
     command.process_group(0);
     let mut child = smol::process::Command::from(command).stdin(Stdio::null()).stdout(stdout).stderr(Stdio::piped()).spawn()?;
     let _group = child.id().try_into().ok().and_then(Pid::from_raw).map(Group);
-    let (mut errors, mut line) = (BufReader::new(child.stderr.take().expect("it is a pipe")), Vec::new());
+    let mut errors = BufReader::new(child.stderr.take().expect("it is a pipe"));
+    let mut line = Vec::new();
     while (&mut errors).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? > 0 {
         tell(String::from_utf8_lossy(&line).trim_end());
         line.clear();

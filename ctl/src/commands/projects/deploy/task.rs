@@ -69,7 +69,8 @@ pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     webhook::serve(&follower.source.project(), spawner, caller.clone())?;
     follower.refresh().await?;
     let every = Duration::from_millis(follower.source.every_ms);
-    let (mut polled, mut pause) = (Instant::now(), Duration::ZERO);
+    let mut polled = Instant::now();
+    let mut pause = Duration::ZERO;
     loop {
         if polled.elapsed() >= pause || follower.known.awaits_poll {
             follower.poll().await?;
@@ -170,7 +171,9 @@ impl Follower {
         let Some(attempt) = self.report(Step::Begin(commit.clone())).await?.filter(|index| *index == self.known.attempt) else {
             return Ok(());
         };
-        let (source, access, id) = (self.source.clone(), Access::of(&self.session.context)?, commit.clone());
+        let source = self.source.clone();
+        let access = Access::of(&self.session.context)?;
+        let id = commit.clone();
         let pause = Duration::from_secs(u64::from(self.known.tries - 1).pow(2));
         let work = spawner.0.spawn(async move {
             Timer::after(pause).await;

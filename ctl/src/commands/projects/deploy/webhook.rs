@@ -28,8 +28,8 @@ pub fn serve(project: &ProjectName, spawner: &Spawner, calls: Sender<()>) -> Res
     let Ok(secret) = env::var(WEBHOOK_VARIABLE) else { return Ok(()) };
     // The time that it takes to compare digests says nothing about the secret.
     let expected = sha256(format!("{}/{}", PublicName::webhook(project).path, secret.trim()).as_bytes());
-    let (host, port) =
-        (env::var("DISCO_ADDRESS").unwrap_or_default(), env::var("PORT").ok().and_then(|port| port.parse().ok()).unwrap_or(0));
+    let host = env::var("DISCO_ADDRESS").unwrap_or_default();
+    let port = env::var("PORT").ok().and_then(|port| port.parse().ok()).unwrap_or(0);
     // A node behind a router does not have the address by which others know it.
     let listener = TcpListener::bind((host.trim_matches(['[', ']']), port)).or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)));
     let listener =

@@ -19,8 +19,10 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, typed: &[String
         let failure = Failure::negative(format!("cannot follow {} services at once: the most is {LOG_STREAMS_MAX}", names.len()));
         return Err(failure.hint("name some of them: `disco logs -f web db`"));
     }
-    let (executor, ClusterSession { out, context, .. }) = (smol::LocalExecutor::new(), session);
-    let (mut readers, mut is_whole) = (Vec::new(), true);
+    let executor = smol::LocalExecutor::new();
+    let ClusterSession { out, context, .. } = session;
+    let mut readers = Vec::new();
+    let mut is_whole = true;
     for name in names {
         let session = ClusterSession { out, context: context.clone(), client: Client::open(&context, spawner)? };
         let reader = logs::run(session, LogsArgs { service: format!("/{name}"), ..wanted.clone() });

@@ -55,7 +55,8 @@ fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
     let program = std::env::current_exe().map_err(|e| Failure::error("cannot find the disco program").caused_by(&e))?;
     let words = [program, "--dir".into(), context.folder.clone(), "--discod".into(), context.discod()?, "autostart".into(), "--now".into()];
     let quoted = words.map(|word| serde_json::Value::from(word.to_string_lossy()).to_string()).join(" ");
-    let (is_root, line) = (effective_uid() == 0, quoted.replace('%', "%%").replace('$', "$$"));
+    let is_root = effective_uid() == 0;
+    let line = quoted.replace('%', "%%").replace('$', "$$");
     let text = format!(
         "[Unit]\nDescription=Disco's local node\nWants=network-online.target\nAfter=network-online.target remote-fs.target\n\n\
          [Service]\nType=oneshot\nRemainAfterExit=yes\nDelegate=yes\nTasksMax=infinity\nLimitNOFILE=1048576\nExecStart={line}\n\n\

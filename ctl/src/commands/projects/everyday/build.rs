@@ -37,7 +37,8 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: BuildA
     global.compose.adjustments.overrides.extend(flags.map(|(flag, _)| ("*".to_owned(), json!({ "build": { flag: true } }))));
 
     let mut session = ClusterSession::open(&global, out, spawner)?;
-    let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
+    let project = session.project()?;
+    let mut modules = Modules::collect(&session.context)?;
     if !names.is_empty() {
         modules.choose(names, false);
     }

@@ -13,7 +13,9 @@ use crate::{
 use proto::v1::{self, project_write::Change, write_request::Op};
 
 pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bool, yes: bool) -> Result<Exit, Failure> {
-    let (project, declared, out) = (session.project()?, session.declared(), session.out);
+    let project = session.project()?;
+    let declared = session.declared();
+    let out = session.out;
     if with_volumes {
         // Only the Compose files say which volumes are meant.
         Modules::collect(&session.context)?;

@@ -46,7 +46,8 @@ pub async fn cluster(global: &GlobalFlags, out: Out, spawner: &Spawner, remember
     // A faulty file must create nothing.
     Modules::collect(&wanted)?;
     local::check_containers()?;
-    let (machine, project) = (Machine::of_user()?, modules::project(&wanted)?);
+    let machine = Machine::of_user()?;
+    let project = modules::project(&wanted)?;
     let _lock = machine.lock()?;
     if let Some(Owner { directory, .. }) =
         machine.owners().get(project.name()).filter(|_| Context::new(&chosen).is_ok_and(|now| now.node.is_none()))

@@ -13,8 +13,12 @@ use crate::{
 use proto::v1;
 
 pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Failure> {
-    let (quiet, stale, project, declared) = (wish.quiet, wish.stale, session.project()?, session.declared());
-    let (mut status, out) = (selection::status(session, &wish.services, stale).await?, session.out);
+    let quiet = wish.quiet;
+    let stale = wish.stale;
+    let project = session.project()?;
+    let declared = session.declared();
+    let mut status = selection::status(session, &wish.services, stale).await?;
+    let out = session.out;
     if !wish.states.is_empty() {
         status.services.iter_mut().for_each(|service| service.tasks.retain(|task| wish.states.iter().any(|state| state == state_of(task))));
         status.services.retain(|service| !service.tasks.is_empty());

@@ -11,7 +11,8 @@ use crate::{
 use serde_json::json;
 
 pub async fn run(mut session: ClusterSession, typed: &[String]) -> Result<Exit, Failure> {
-    let (status, mut document) = (selection::status(&mut session, typed, false).await?, Vec::new());
+    let status = selection::status(&mut session, typed, false).await?;
+    let mut document = Vec::new();
     for name in status.services.iter().filter(|service| !service.image_name.is_empty()).map(|service| &service.name) {
         let newest =
             session.client.newest_image(name).await.map_err(|e| e.failure(format!("cannot look for a newer image of `{name}`")))?;

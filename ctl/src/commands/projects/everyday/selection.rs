@@ -46,7 +46,8 @@ pub async fn change(
     names: &[String],
     change: fn(v1::ServiceNames) -> Change,
 ) -> Result<v1::WriteReply, Failure> {
-    let (mut projects, mut reply) = (BTreeMap::<ProjectName, Vec<String>>::new(), v1::WriteReply::default());
+    let mut projects = BTreeMap::<ProjectName, Vec<String>>::new();
+    let mut reply = v1::WriteReply::default();
     names.iter().for_each(|name| projects.entry(ProjectName::of(name)).or_default().push(name.clone()));
     for (project, names) in projects {
         reply = session
@@ -69,7 +70,9 @@ pub fn is_cut_off(task: &v1::Task, status: &v1::Status) -> bool {
 /// Waits until `left` counts none of the tasks of `before`. That ends, because a node kills a task after its grace, or is lost.
 pub async fn until_ended(session: &mut ClusterSession, before: &v1::Status, left: impl Fn(&v1::Status) -> usize) -> Result<(), Failure> {
     let tasks = || before.services.iter().flat_map(|service| &service.tasks).filter(|task| may_run(task));
-    let (mut watch, meter, all) = (StatusWatch::default(), ProgressBar::default(), tasks().count() as u64);
+    let mut watch = StatusWatch::default();
+    let meter = ProgressBar::default();
+    let all = tasks().count() as u64;
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure("cannot see whether the tasks have ended"))?;
         if let left @ 1.. = left(status) {

@@ -47,7 +47,8 @@ pub async fn restart(mut session: ClusterSession, typed: &[String], wait: bool) 
 
 /// Those of the services that have got copies of files which have changed since. `None`: that is not known.
 async fn with_other_files(session: &mut ClusterSession, typed: &[String]) -> Option<Vec<String>> {
-    let (status, project) = (selection::status(session, typed, false).await.ok()?, session.project().ok()?);
+    let status = selection::status(session, typed, false).await.ok()?;
+    let project = session.project().ok()?;
     status.images.iter().find(|image| is_image_name(&image.name) && session.is_about_folder())?;
     let mut modules = Modules::collect(&session.context).ok()?;
     modules.scope.keeps_images = true;
@@ -64,7 +65,8 @@ async fn with_other_files(session: &mut ClusterSession, typed: &[String]) -> Opt
 pub async fn restart_as_declared(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
     let mut status = selection::status(&mut session, typed, false).await?;
     status.services.retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
-    let (before, mut reply) = (selection::status(&mut session, &[], false).await?, v1::WriteReply::default());
+    let before = selection::status(&mut session, &[], false).await?;
+    let mut reply = v1::WriteReply::default();
     // In one change, or else a service that another one has started would be restarted.
     let stopped: Vec<String> = status.services.iter().filter(|service| service.stopped).map(|service| service.name.clone()).collect();
     for v1::Service { name, .. } in status.services.iter().filter(|service| !service.stopped) {
@@ -89,7 +91,8 @@ async fn finish(
     if names.is_empty() {
         return Err(selection::none());
     }
-    let (status, progress) = (selection::status(&mut session, &[], false).await?, Progress::new(session.out));
+    let status = selection::status(&mut session, &[], false).await?;
+    let progress = Progress::new(session.out);
     let was_stopped = |name: &String| before.services.iter().any(|service| service.name == *name && service.stopped);
     names.extend(status.services.iter().filter(|service| !service.stopped).map(|service| service.name.clone()).filter(was_stopped));
     names.extend(rollout::restarted_with(&status, &names));

@@ -53,13 +53,15 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: UpArgs
     if wish.rebuilds {
         build::forget_arguments(&session.context)?;
     }
-    let (project, before) = (session.project()?, selection::status(&mut session, &[], false).await?);
+    let project = session.project()?;
+    let before = selection::status(&mut session, &[], false).await?;
     let modules = modules(&session, &wish, &before)?;
     // As with `disco bootstrap`, the first services of a cluster need no question.
     let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
     let asks = if wish.removes_orphans { apply::loses_data } else { is_weighty };
     let manner = ApplyStyle { asks: if is_empty { |_| false } else { asks }, retries: true, ..ApplyStyle::default() };
-    let (waits, named) = (awaited.is_none(), wish.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?);
+    let waits = awaited.is_none();
+    let named = wish.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?;
     let start = async {
         // A test that has ended begins anew. As an update, its failure would be taken back, and its old lines would show.
         let is_awaited =
@@ -125,7 +127,8 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: UpArgs
 
 /// The folder's modules, with the scope of this command. `before`: the project's services.
 fn modules(session: &ClusterSession, wish: &UpArgs, before: &v1::Status) -> Result<Modules, Failure> {
-    let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
+    let project = session.project()?;
+    let mut modules = Modules::collect(&session.context)?;
     for name in wish.scale.iter().map(|(name, _)| name).chain(&wish.exit_code_from) {
         modules.stack_service(name)?.ok_or_else(|| modules.no_service(name))?;
     }

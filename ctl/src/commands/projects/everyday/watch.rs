@@ -40,7 +40,8 @@ pub async fn run(open: Open<'_>, modules: &Modules, yes: bool) -> Result<Exit, F
         "watching for edits; Ctrl-C leaves the services running"
     });
     let look = |rules: Vec<WatchRule>| smol::unblock(move || rules.iter().map(files_of).collect::<Vec<FileStamps>>());
-    let (mut before, mut pause) = (look(rules.clone()).await, INTERVAL);
+    let mut before = look(rules.clone()).await;
+    let mut pause = INTERVAL;
     loop {
         async_io::Timer::after(pause).await;
         let began = Instant::now();
@@ -59,7 +60,8 @@ pub async fn run(open: Open<'_>, modules: &Modules, yes: bool) -> Result<Exit, F
 }
 
 fn files_of(rule: &WatchRule) -> FileStamps {
-    let (mut seen, mut open) = (FileStamps::new(), vec![rule.path.clone()]);
+    let mut seen = FileStamps::new();
+    let mut open = vec![rule.path.clone()];
     while let Some(path) = open.pop() {
         let Ok(about) = fs::symlink_metadata(&path) else { continue };
         let inside = path.strip_prefix(&rule.path).unwrap_or(&path);
@@ -73,7 +75,8 @@ fn files_of(rule: &WatchRule) -> FileStamps {
 }
 
 async fn follow(open: Open<'_>, first: &Modules, rule: &WatchRule, changed: Vec<&PathBuf>, yes: bool) -> Result<(), Failure> {
-    let (mut session, service) = (open()?, [rule.service.clone()]);
+    let mut session = open()?;
+    let service = [rule.service.clone()];
     if rule.rebuilds {
         let mut modules = Modules::collect(&session.context)?;
         modules.scope = first.scope.clone();

@@ -71,7 +71,8 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
 
 /// Evaluates each line of standard input, up to the end of the input. Exits with 1 if any line failed.
 async fn batch(mut session: ClusterSession, project: &ProjectName) -> Result<Exit, Failure> {
-    let (mut exit, mut variables) = (Exit::Done, Variables::default());
+    let mut exit = Exit::Done;
+    let mut variables = Variables::default();
     loop {
         let read = smol::unblock(|| {
             let mut line = Vec::new();

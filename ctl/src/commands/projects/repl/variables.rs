@@ -82,7 +82,8 @@ impl Variables {
     pub fn keep(&mut self, asked: &PreparedLine, answer: &str) -> Result<Kept, String> {
         let names = asked.names.join(", ");
         let answer: Value = serde_json::from_str(answer).map_err(|_| format!("the value of {names} is too long to be kept"))?;
-        let (kind, none) = (answer["$kind"].as_u64(), Map::new());
+        let kind = answer["$kind"].as_u64();
+        let none = Map::new();
         let values = answer["values"].as_object().unwrap_or(&none);
         self.0.retain(|known| !asked.names.contains(&known.name));
         for name in &asked.names {
@@ -141,7 +142,8 @@ fn declared(tokens: &[Token]) -> Vec<String> {
         ("async", [Token::Word(word), Token::Word(name), ..]) if word == "function" => return vec![name.clone()],
         _ => return Vec::new(),
     }
-    let (mut names, mut depth) = (Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut depth = 0;
     // While the scan is inside an initializer, this is the bracket depth at which the initializer began. Names in an initializer are not
     // declarations.
     let mut value: Option<i32> = None;

@@ -32,7 +32,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 
 /// Adds a problem for each node that the leader cannot call although it should vote, and for each node that cannot connect to the leader's advertised address.
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
-    let (alive, is_harmless) = (|| input.state.nodes.values().filter(|node| input.is_alive(node)), is_harmless(input));
+    let alive = || input.state.nodes.values().filter(|node| input.is_alive(node));
+    let is_harmless = is_harmless(input);
     problems.extend(alive().filter_map(|node| input.why_unreachable(node).filter(|problem| !is_harmless(node, problem))));
     problems.extend(alive().filter_map(|node| input.why_no_way_back(node)));
 }
@@ -55,7 +56,8 @@ fn is_harmless<'a>(input: &'a PlanInput) -> impl Fn(&NodeRecord, &Problem) -> bo
 
 /// Returns the nodes to which the leader cannot connect. For each node, one sentence gives the reason, and the remedy if one is needed.
 pub fn unreachable(input: &PlanInput) -> BTreeMap<NodeId, String> {
-    let (alive, is_harmless) = (input.state.nodes.values().filter(|node| input.is_alive(node)), is_harmless(input));
+    let alive = input.state.nodes.values().filter(|node| input.is_alive(node));
+    let is_harmless = is_harmless(input);
     let reason = |node: &NodeRecord| match input.why_unreachable(node)? {
         ref problem @ Problem::NodeUnreachable { node: ref name, ref leader, ref address } if is_harmless(node, problem) => {
             Some(format!("{leader} cannot reach {name} at {address}, as behind a router: it runs tasks, but cannot be a manager"))

@@ -163,7 +163,8 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
             continue;
         }
         let steps_down = node.id == input.me && leader_goes;
-        let (wanted, unwanted) = (preference == Some(Role::Manager) && !steps_down, preference == Some(Role::Worker) || steps_down);
+        let wanted = preference == Some(Role::Manager) && !steps_down;
+        let unwanted = preference == Some(Role::Worker) || steps_down;
         let votes = node.member.is_some_and(|m| input.membership.voters.contains(&m));
         let learns = node.member.is_some_and(|m| input.membership.learners.contains(&m));
         if input.observed.departures.contains(node.id) {

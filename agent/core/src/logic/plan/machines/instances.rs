@@ -57,7 +57,9 @@ fn record_what_was_found(input: &PlanInput, instance: &InstanceRecord, decisions
         && *problem == instance.problem
         && (address.is_empty() || *address == instance.address);
     if !same {
-        let (operation, address, problem) = (instance.operation, address.clone(), problem.clone());
+        let operation = instance.operation;
+        let address = address.clone();
+        let problem = problem.clone();
         decisions.push(Decision::Propose(Command::InstanceSeen { operation, id, address, state, problem }));
     }
 }
@@ -147,7 +149,8 @@ pub(super) fn billed_strays(input: &PlanInput) -> usize {
 }
 
 fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    let (calm_ms, alert_ms) = (input.observed.pace.calm_ms(), paced(input, DESCRIBE_ALERT_MS, 0));
+    let calm_ms = input.observed.pace.calm_ms();
+    let alert_ms = paced(input, DESCRIBE_ALERT_MS, 0);
     let is_alert = input.observed.attachment.is_recent(input.now.mono) || input.observed.has_twins();
     let mut every_ms = if is_alert { alert_ms.min(calm_ms) } else { calm_ms };
     for instance in input.state.instances.values().filter(|i| !i.ended()) {
@@ -186,7 +189,8 @@ fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
         InstanceDesired::Terminated => false,
     };
     let Some(node) = instance.node.and_then(|n| input.state.nodes.get(&n)) else { return paced(input, DESCRIBE_ALERT_MS, 0) };
-    let (pace, heard_at) = (input.observed.pace, input.observed.heard_at(node.id));
+    let pace = input.observed.pace;
+    let heard_at = input.observed.heard_at(node.id);
     // DNS records wait for the public address, and the next calm list is minutes away.
     if pace == ProviderPolling::Script && input.observed.found(instance.operation).is_none_or(|found| found.public_address.is_none()) {
         return paced(input, DESCRIBE_ALERT_MS, 0);

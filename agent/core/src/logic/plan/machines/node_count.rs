@@ -52,7 +52,8 @@ pub(in crate::logic::plan) fn problem(input: &PlanInput) -> Option<Problem> {
     if too_many(input) > 0 && may_end.peek().is_some() && may_end.all(|i| disks::is_last_in_zone(input.state, i, &[])) {
         return Some(Problem::MachinesKeepZones { wanted: desired });
     }
-    let (missing, wanted) = (Some(missing(input)).filter(|missing| *missing > 0)?, desired);
+    let missing = Some(missing(input)).filter(|missing| *missing > 0)?;
+    let wanted = desired;
     Some(match input.state.launch_obstacle(input.launches_counted_at()) {
         Some(why) => Problem::LaunchHeldBack { missing, wanted, why },
         None => Problem::LaunchRefused { missing, wanted, why: input.observed.refusal()?.into() },
@@ -175,7 +176,8 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
         (is_present(i), !is_drained(input, i), has_given_up(i), has_copies(i), has_disk(i), worth(input, i), u32::MAX - i.ordinal)
     });
     // This leader's machine ends when another node leads.
-    let (too_many, mut ending) = (too_many.saturating_sub(usize::from(must_end(input) == Some(input.me))), Vec::new());
+    let too_many = too_many.saturating_sub(usize::from(must_end(input) == Some(input.me)));
+    let mut ending = Vec::new();
     for victim in victims {
         if ending.len() < too_many && !disks::is_last_in_zone(input.state, victim, &ending) {
             ending.push(victim);
@@ -200,7 +202,8 @@ pub(in crate::logic::plan) fn must_end(input: &PlanInput) -> Option<NodeId> {
 
 /// Whether all machines must end, `max_nodes` allows no launch until one of them has ended, and none can end because all have seats.
 pub(in crate::logic::plan) fn seats_block_replacement(input: &PlanInput) -> bool {
-    let (state, now) = (input.state, input.launches_counted_at());
+    let state = input.state;
+    let now = input.launches_counted_at();
     let has_seat =
         |i: &InstanceRecord| i.node.and_then(|node| state.nodes.get(&node)?.member).is_some_and(|m| input.membership.contains(m));
     let is_stuck = state.machines().next().is_none() && state.instances.values().filter(|i| !i.ended()).all(has_seat);

@@ -44,7 +44,9 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, unplaced: &UnplacedRepli
 }
 
 fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> Option<LoadChange> {
-    let (state, from, present) = (input.state, input.state.desired_nodes, present(input) as u32);
+    let state = input.state;
+    let from = input.state.desired_nodes;
+    let present = present(input) as u32;
     let set = |to: u32, why: &str| (to != from).then(|| LoadChange::Nodes { from, to, why: why.into() });
     if from < range.min || from > range.max.max(present) {
         return set(from.clamp(range.min, range.max.max(present)), "`nodes` has another range");
@@ -74,7 +76,9 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
 }
 
 fn finish_retiring(input: &PlanInput, range: NodeRange, node: &NodeRecord, unplaced: &UnplacedReplicas) -> Option<LoadChange> {
-    let (state, present, waited_ms) = (input.state, present(input) as u32, input.in_state_ms(node));
+    let state = input.state;
+    let present = present(input) as u32;
+    let waited_ms = input.in_state_ms(node);
     let is_short = shortage(state, unplaced).is_some();
     let is_empty = tasks_on(state, node.id).next().is_none();
     let is_stuck = is_short || (!is_empty && waited_ms > DRAIN_MS_MAX);
@@ -120,9 +124,12 @@ fn shortage<'a>(state: &'a State, unplaced: &UnplacedReplicas) -> Option<(&'a st
     let moves = |task: &&TaskRecord| task.wanted && state.spec_of(task).is_some_and(|spec| spec.replicas != Replicas::EveryNode);
     tasks_on(state, model).filter(moves).for_each(|task| empty.without(task));
     open_machines(state).filter(|node| node.id != model).for_each(|node| empty.close(node.id));
-    let (mut new, mut first) = (Vec::<FreeCapacity>::new(), None);
+    let mut new = Vec::<FreeCapacity>::new();
+    let mut first = None;
     for (service, tasks) in waiting {
-        let (name, version, spec) = (service.name.as_str(), service.version, service.spec());
+        let name = service.name.as_str();
+        let version = service.version;
+        let spec = service.spec();
         for _ in 0..tasks {
             if room.place(name, version, spec, None).is_ok()
                 || new.iter_mut().any(|new| new.place(name, version, spec, Some(model)).is_ok())
@@ -160,7 +167,9 @@ pub(in crate::logic::plan) fn problem(input: &PlanInput, unplaced: &UnplacedRepl
 }
 
 pub(in crate::logic::plan) fn note(input: &PlanInput) -> Option<String> {
-    let (state, range, present) = (input.state, input.state.settings.nodes?, present(input) as u32);
+    let state = input.state;
+    let range = input.state.settings.nodes?;
+    let present = present(input) as u32;
     if !input.has_provider {
         return Some("`nodes` has no effect, because the leader cannot launch machines".into());
     }

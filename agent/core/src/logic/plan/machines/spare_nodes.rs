@@ -60,7 +60,9 @@ pub(in crate::logic::plan) fn candidates(state: &State) -> Vec<&NodeRecord> {
 
 /// Nodes that could all go together.
 pub(super) fn spare_nodes(state: &State, may_go: impl Fn(&NodeRecord) -> bool) -> Vec<NodeId> {
-    let (mut room, mut spare, mut takers) = (FreeCapacity::new(state).after_ends(), Vec::new(), BTreeSet::new());
+    let mut room = FreeCapacity::new(state).after_ends();
+    let mut spare = Vec::new();
+    let mut takers = BTreeSet::new();
     for node in candidates(state).into_iter().filter(|node| may_go(node)) {
         let mut then = room.clone();
         if !takers.contains(&node.id)

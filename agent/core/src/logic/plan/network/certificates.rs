@@ -34,7 +34,8 @@ pub enum CertificateStep {
 }
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    let (state, now_ms) = (input.state, input.stamp_ms());
+    let state = input.state;
+    let now_ms = input.stamp_ms();
     if state.destroying || !state.allows(kinds::CERTIFICATES) {
         return;
     }
@@ -98,7 +99,8 @@ fn is_unread(state: &State, name: &str, now_ms: u64) -> bool {
 
 /// Names whose records are not needed any more.
 fn useless<'a>(input: &PlanInput<'a>) -> impl Iterator<Item = &'a str> {
-    let (hosts, now_ms) = (input.state.public_hosts(), input.stamp_ms());
+    let hosts = input.state.public_hosts();
+    let now_ms = input.stamp_ms();
     let records = input.state.certificates.iter().flat_map(|certificates| &certificates.by_name);
     let former: Vec<_> = records.clone().filter(|(name, _)| !hosts.contains(name.as_str())).collect();
     // If the state has the maximum number of records, forget the unused certificate that expires first. Otherwise there would be no room

@@ -21,7 +21,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         return;
     }
     let (Some(addresses), Some(managers)) = (addresses(input), addresses_of(input, published_managers(input))) else { return };
-    let (mut wanted, none) = (if state.sets_dns() { state.public_hosts() } else { BTreeSet::new() }, BTreeSet::new());
+    let mut wanted = if state.sets_dns() { state.public_hosts() } else { BTreeSet::new() };
+    let none = BTreeSet::new();
     wanted.extend(published);
     // Without `dns`, earlier names cannot be removed, and must not keep `publish` waiting.
     let known = state.dns_names.as_ref().filter(|_| state.sets_dns()).unwrap_or(&none);

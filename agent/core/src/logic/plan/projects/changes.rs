@@ -64,9 +64,8 @@ pub fn changes(state: &State, project: &ProjectName, declaration: &Declaration, 
         let gained = || exposure::gained(project, state.services.get(name).map(ServiceRecord::spec), spec, set);
         let relinked = relinked(state, name, spec);
         let migrates = (!is_return && state.needs_migration(name, spec)).then(|| "`update.before` runs first".to_owned());
-        let (service, notes) = (short(name), || {
-            gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name).0).chain(relinked).chain(migrates).collect()
-        });
+        let service = short(name);
+        let notes = || gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name).0).chain(relinked).chain(migrates).collect();
         let Some(known) = state.services.get(name) else {
             changes.push(PlannedChange::ServiceAdded {
                 service,
@@ -249,7 +248,8 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
 fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {
     let old = known.spec();
     let mut found = Vec::new();
-    let (before, after) = (replicas(old.replicas, known.replicas_by_hand), replicas(new.replicas, None));
+    let before = replicas(old.replicas, known.replicas_by_hand);
+    let after = replicas(new.replicas, None);
     if before != after {
         found.push(("replicas".into(), format!("replicas {before} -> {after}")));
     }

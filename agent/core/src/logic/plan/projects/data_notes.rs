@@ -74,7 +74,8 @@ impl<'a> KeptData<'a> {
             notes.extend(before.mounts.iter().filter_map(|old| self.left_behind(old, container)));
         }
         for folder in self.state.shared_folders(self.declaration, name).into_iter().filter(|folder| folder.is_apart) {
-            let (path, writer) = (folder.path, self.project.short_name(folder.writer));
+            let path = folder.path;
+            let writer = self.project.short_name(folder.writer);
             notes.push(format!("it does not see what {writer} writes to {path}, because their data is on different nodes"));
         }
         let prospects = self.state.prospects(name, spec, self.declaration.backups.as_deref());
@@ -86,7 +87,8 @@ impl<'a> KeptData<'a> {
     fn copy_first(&self, volume: &str, prospect: UpdateCopyPlan) -> String {
         let last = self.state.volume(volume).and_then(|volume| self.state.current_copy(volume.number)?.1.facts);
         let pause = last.map(|last| format!(" (the last pause was {})", duration(last.paused_ms))).unwrap_or_default();
-        let (volume, large) = (self.project.short_volume_name(volume), size(COPY_UNASKED_BYTES_MAX));
+        let volume = self.project.short_volume_name(volume);
+        let large = size(COPY_UNASKED_BYTES_MAX);
         let why_not = match prospect {
             UpdateCopyPlan::Promised => return format!("volume `{volume}` is backed up first{pause}"),
             UpdateCopyPlan::Tried => return format!("volume `{volume}` is backed up first{pause}, but the update goes on if that fails"),
@@ -141,7 +143,8 @@ impl<'a> KeptData<'a> {
         let volume = old.source.volume().filter(|volume| is_implied && !self.merges.iter().any(|merge| merge.from == *volume))?;
         let is_file = |mount: &Mount| mount.part().is_some_and(|part| part.is_file);
         let same = container.mounts.iter().find(|mount| mount.source.as_declared() == old.source.as_declared());
-        let (path, short) = (&old.path, self.project.short_name(volume));
+        let path = &old.path;
+        let short = self.project.short_name(volume);
         if !container.volumes().any(|used| used == volume) {
             return Some(format!("it no longer uses the volume `{short}`, which has its {path}"));
         }

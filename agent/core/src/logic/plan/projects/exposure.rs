@@ -130,7 +130,8 @@ pub(crate) fn dead_links(state: &State, project: &ProjectName, declaration: &Dec
 /// Names the services whose protected routes can be bypassed.
 pub(crate) fn unprotected_ports(project: &ProjectName, declaration: &Declaration) -> Vec<String> {
     let warning = |(name, spec): (&String, &ServiceSpec)| {
-        let (protected, name) = (spec.protected_ports(), project.short_name(name));
+        let protected = spec.protected_ports();
+        let name = project.short_name(name);
         let port = spec.ports.iter().filter(|port| !port.udp && !port.is_local()).find(|port| protected.contains(&port.port))?;
         match port.public {
             Some(number) => Some(format!("service `{name}` protects its route, but port {number} answers everybody: remove that `public`")),

@@ -17,7 +17,9 @@ pub struct DeclarationError(String);
 /// # Errors
 /// Why the leader would refuse the declaration.
 pub fn check_first_project(declaration: Declaration) -> Result<Vec<String>, DeclarationError> {
-    let (state, project, set) = (State::without_nodes(), ProjectName::FIRST, ModuleSet::default());
+    let state = State::without_nodes();
+    let project = ProjectName::FIRST;
+    let set = ModuleSet::default();
     let mut declared = declaration.with_full_names(&project);
     state.complete(&project, &mut declared, true);
     state.check_declaration(&project, &declared, &set, &state.secret_changes(&project, &set, false), false).map_err(DeclarationError)?;

@@ -14,7 +14,8 @@ use std::cell::LazyCell;
 /// Warns of updates that leave a service without a task, that let two tasks write to one volume, or that start an earlier image on data
 /// that a later one has had.
 pub(crate) fn interruptions(state: &State, project: &ProjectName, declaration: &Declaration, secrets: &SecretChanges) -> Vec<String> {
-    let (room, mut warnings) = (LazyCell::new(|| FreeCapacity::new(state)), Vec::new());
+    let room = LazyCell::new(|| FreeCapacity::new(state));
+    let mut warnings = Vec::new();
     for (name, spec) in &declaration.services {
         let (Some(service), short) = (state.services.get(name), project.short_name(name)) else { continue };
         let changed = state.changed_volumes(name, spec);

@@ -78,8 +78,11 @@ impl LoadGauges {
 
 impl Gauge {
     fn record(&mut self, state: &State, service: &ServiceRecord, range: ReplicaRange, readings: [&Reading; 2], now: u64) {
-        let (spec, count) = (service.spec(), state.desired(service));
-        let (mut need, mut kept, mut texts) = (0, 0, Vec::new());
+        let spec = service.spec();
+        let count = state.desired(service);
+        let mut need = 0;
+        let mut kept = 0;
+        let mut texts = Vec::new();
         let mut add = |load: u64, each: u64, unmeasured: u32| {
             let tasks = |percent: u64| u32::try_from(load.saturating_mul(100).div_ceil(each.max(1) * percent)).unwrap_or(u32::MAX);
             (need, kept) = (need.max(tasks(100)), kept.max(tasks(MARGIN_PERCENT).saturating_add(unmeasured)));
@@ -130,6 +133,7 @@ impl Gauge {
 
 /// `None`: a reading lacks the counter, or it has begun again.
 fn per_second(readings: [&Reading; 2], node: NodeId, counter: impl Fn(&LoadCounters) -> Option<u64>) -> Option<u64> {
-    let (old, new) = (readings[0].get(&node)?, readings[1].get(&node)?);
+    let old = readings[0].get(&node)?;
+    let new = readings[1].get(&node)?;
     counter(new)?.checked_sub(counter(old)?)?.saturating_mul(1_000).checked_div(new.at_ms.checked_sub(old.at_ms)?)
 }

@@ -56,7 +56,8 @@ pub(in crate::logic::plan) fn failure(input: &PlanInput, service: &ServiceRecord
     let why = input.state.services.get(&job).map_or(Some("it was interrupted".into()), |job| end_of(input, job))?;
     Some(match input.state.tasks_of(&job).next() {
         Some(_) => {
-            let (why, job) = (bounded(&why, EVENT_TEXT_BYTES_MAX / 2), ProjectName::of(&job).short_name(&job));
+            let why = bounded(&why, EVENT_TEXT_BYTES_MAX / 2);
+            let job = ProjectName::of(&job).short_name(&job);
             // The job's start has brought the edits into the common volume.
             let edited = service.completed_spec().and_then(|old| service.spec().edited_folder(old));
             let edited =

@@ -109,7 +109,8 @@ impl<'a> FreeCapacity<'a> {
 
     /// Like `new`, for tasks that are to start now.
     pub(in crate::logic::plan) fn observed(input: &PlanInput<'a>) -> FreeCapacity<'a> {
-        let (seen, now) = (input.observed, input.now.mono);
+        let seen = input.observed;
+        let now = input.now.mono;
         let health = NodeHealth { conditions: &seen.conditions, failed_starts: &seen.failed_starts, host_paths: &seen.host_paths, now };
         FreeCapacity { observed: Some(health), ..FreeCapacity::new(input.state) }
     }

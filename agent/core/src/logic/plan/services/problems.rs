@@ -39,7 +39,8 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, unplaced: &UnplacedRep
         let is_up = |task: &&TaskRecord| {
             task.seen.state == TaskState::Exited || task.is_up_on(input.state.nodes.get(&task.node).map(|node| node.state))
         };
-        let (up, desired) = (wanted().filter(is_up).count(), input.state.desired(service));
+        let up = wanted().filter(is_up).count();
+        let desired = input.state.desired(service);
         let job_waits = service.migration.and_then(|_| unplaced.get(&migration_name(name))?.first());
         let job_waits =
             job_waits.map(|why| format!("`update.before` cannot start: {why}")).or_else(|| migrations::out_of_reach(input.state, service));

@@ -91,7 +91,9 @@ pub(super) fn crowded(state: &State, service: &ServiceRecord, without: Option<&T
 pub(crate) fn notes(state: &State) -> impl Iterator<Item = String> {
     state.services.values().filter(|service| service.roll == Rollout::Done && service.halt.is_none()).filter_map(|service| {
         let (node, count) = crowded(state, service, None)?;
-        let (name, node, all) = (&service.name, &state.nodes.get(&node)?.name, state.desired(service));
+        let name = &service.name;
+        let node = &state.nodes.get(&node)?.name;
+        let all = state.desired(service);
         let then = match may_move(state, service) {
             true => "they spread when another node is steady and suits them",
             false => "they stay there, because they have data or share a network",

@@ -5,7 +5,9 @@ use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
 use disco_model::{command::Command, machines::load::LoadChange, problem::Problem};
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    let (state, gauges, now) = (input.state, &input.observed.gauges, input.now.mono);
+    let state = input.state;
+    let gauges = &input.observed.gauges;
+    let now = input.now.mono;
     let Some(every_ms) = following(state).map(|(_, range)| (range.down_after_ms / 10).clamp(1_000, 10_000)).min() else { return };
     if gauges.measured_at.is_none_or(|at| at + every_ms <= now) && input.observed.may_call(CallKey::Measure, now) {
         decisions.push(Decision::Call(PlannedCall::Measure(measured_nodes(state).map(|node| (node.id, node.address.clone())).collect())));
@@ -34,7 +36,8 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
 
 pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     input.state.services.values().filter_map(|service| {
-        let (name, range) = (&service.name, service.spec().replica_range()?);
+        let name = &service.name;
+        let range = service.spec().replica_range()?;
         match service.replicas_by_hand {
             Some(_) => Some(format!("service {name} was scaled by hand, and follows the load again after `disco apply`")),
             None => (input.state.desired(service) == range.max).then(|| format!("service {name} is at its `max` of {} tasks", range.max)),

@@ -235,7 +235,8 @@ impl<'a> ServicePlan<'a> {
         // The capacity that remains after reserving room for the tasks that must move.
         let mut moved = None;
         for task in tasks {
-            let (over, bound) = (is_over(state, task), bound(state, task));
+            let over = is_over(state, task);
+            let bound = bound(state, task);
             let may_leave = bound.is_none() && look.spec().replicas != Replicas::EveryNode;
             let is_broken = may_leave && input.observed.conditions.is_given_up(task.node, input.now.mono);
             let emptied = match state.nodes.get(&task.node) {
@@ -306,7 +307,8 @@ impl<'a> ServicePlan<'a> {
 
     /// Starts a further task on a node that has too few, if nothing else is to do. Returns whether it has.
     fn spread(&mut self, room: &mut FreeCapacity<'a>) -> bool {
-        let (input, name) = (self.input, &self.service.name);
+        let input = self.input;
+        let name = &self.service.name;
         let is_at_rest = self.commands.is_empty() && self.leaves.is_empty() && self.stays.len() == self.desired;
         if !is_at_rest || rebalance::crowded(input.state, self.service, None).is_none() || !rebalance::may_move(input.state, self.service) {
             return false;
@@ -352,7 +354,8 @@ impl<'a> ServicePlan<'a> {
         if tasks.is_empty() {
             return;
         }
-        let (mut room, mut stopped) = (room.clone(), 0);
+        let mut room = room.clone();
+        let mut stopped = 0;
         for task in tasks {
             if stopped >= slots + usize::from(idle && !task.is_up()) {
                 break;
@@ -398,7 +401,8 @@ impl<'a> ServicePlan<'a> {
 
     /// Plans a service with a fixed number of copies, which may run on any node with room.
     fn plan_count(&mut self, room: &mut FreeCapacity<'a>) {
-        let (up, stays) = (self.stays.iter().filter(|t| t.is_up()).count(), self.stays.len());
+        let up = self.stays.iter().filter(|t| t.is_up()).count();
+        let stays = self.stays.len();
         // If no update is in progress, tasks are replaced only to move them off a node. A task that keeps crashing on another node must not
         // block these moves, so it is not counted as a copy that is still starting (`coming`).
         let crashing = self.stays.iter().filter(|t| self.service.roll != Rollout::InProgress && keeps_ending(t)).count();
@@ -477,7 +481,8 @@ impl<'a> ServicePlan<'a> {
         let zone = |node: NodeId| {
             self.input.state.nodes.get(&node).filter(|_| counts_zones)?.labels.get(crate::logic::plan::cluster::manager_score::ZONE)
         };
-        let (mut on, mut in_zone) = (BTreeMap::new(), BTreeMap::new());
+        let mut on = BTreeMap::new();
+        let mut in_zone = BTreeMap::new();
         for node in tasks.iter().map(|task| task.node).chain(added) {
             *on.entry(node).or_insert(0) += 1;
             *in_zone.entry(zone(node)).or_insert(0) += 1;
@@ -488,10 +493,12 @@ impl<'a> ServicePlan<'a> {
 
     /// Plans a service that runs one copy on each eligible node.
     fn plan_every_node(&mut self, room: &mut FreeCapacity<'a>) {
-        let (state, service) = (self.input.state, self.service);
+        let state = self.input.state;
+        let service = self.service;
         let open: Vec<&NodeRecord> =
             state.nodes.values().filter(|n| state.takes_tasks(n) && state.is_eligible(n, self.service.spec())).collect();
-        let (mut stays, mut leaves) = (self.stays.clone(), self.leaves.clone());
+        let mut stays = self.stays.clone();
+        let mut leaves = self.leaves.clone();
         // Stop the tasks on nodes that are not eligible for a copy. Lost nodes are an exception, because they may return with their tasks.
         let keeps = |t: &&TaskRecord| {
             open.binary_search_by_key(&t.node, |n| n.id).is_ok() || state.nodes.get(&t.node).is_some_and(|n| n.state == NodeState::Lost)
@@ -506,7 +513,8 @@ impl<'a> ServicePlan<'a> {
         };
         let mut coming = stays.iter().filter(|t| !t.is_up()).count() + self.ending.len() + self.predecessors.len();
         for node in &open {
-            let (new, old) = (on(&stays, node.id), on(&leaves, node.id));
+            let new = on(&stays, node.id);
+            let old = on(&leaves, node.id);
             for surplus in new.iter().skip(1) {
                 self.stop(surplus);
             }
@@ -573,7 +581,8 @@ impl<'a> ServicePlan<'a> {
         // Measure with this leader's own monotonic clock. With time stamps, a leader whose clock is ahead would stop an update that has
         // just begun.
         let began = self.input.observed.rolling_since(&self.service.name, self.service.version).unwrap_or(self.input.now.mono);
-        let (took_ms, deadline_ms) = (self.input.now.mono.saturating_sub(began), self.service.spec().update_deadline_ms());
+        let took_ms = self.input.now.mono.saturating_sub(began);
+        let deadline_ms = self.service.spec().update_deadline_ms();
         let may_hurry = self.service.last_completed.is_some() && self.service.spec().goes_back();
         if let Some(task) = new().find(|t| has_failed(t) || (may_hurry && fails_slowly(t, took_ms.min(self.input.waited_ms(t.placed_ms)))))
         {

@@ -24,7 +24,9 @@ pub(in crate::logic::plan) fn plan<'a>(
     room: &mut FreeCapacity<'a>,
     commands: &mut Vec<Command>,
 ) -> Option<String> {
-    let (name, spec, state) = (&service.name, service.spec(), input.state);
+    let name = &service.name;
+    let spec = service.spec();
+    let state = input.state;
     let none = ScheduledRuns::default();
     let runs = service.runs.as_deref().unwrap_or(&none);
     let forgotten = state.tasks_of(name).filter(|task| task.wanted && !runs.has(task.number));
@@ -32,7 +34,9 @@ pub(in crate::logic::plan) fn plan<'a>(
     if service.roll != Rollout::Done {
         commands.push(Command::RolloutEnded { service: name.clone(), version: service.version, roll: Rollout::Done });
     }
-    let (schedule, now, due_ms) = (spec.schedule.as_ref()?, input.stamp_ms(), runs.next_ms);
+    let schedule = spec.schedule.as_ref()?;
+    let now = input.stamp_ms();
+    let due_ms = runs.next_ms;
     if due_ms.is_some_and(|due| due > now) {
         return None;
     }

@@ -68,7 +68,8 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
     for (_, copies) in state.repositories().filter(|(_, copies)| !copies.is_over) {
         let Some(held) = &copies.held else { continue };
         let Some((_, copy)) = state.current_copy(copies.volume).filter(|(_, copy)| copy.has_lost_most_of(held)) else { continue };
-        let (volume, snapshot) = (copies.volume_name().into(), held.snapshot.clone());
+        let volume = copies.volume_name().into();
+        let snapshot = held.snapshot.clone();
         problems.push(Problem::VolumeShrunk { volume, bytes: copy.bytes, had_bytes: held.bytes, snapshot });
     }
     for project in state.projects() {
@@ -123,9 +124,10 @@ fn uncopied_folders(state: &State) -> BTreeSet<&str> {
 
 /// Says what the next pause will be, if it is long. `every_ms`: the time between two copies that this pause allows.
 fn long_pause(state: &State, name: &str, volume: &VolumeRecord, every_ms: u64) -> Option<String> {
-    let (facts, how) =
-        (state.current_copy(volume.number)?.1.facts.filter(|facts| facts.paused_ms >= LONG_PAUSE_MS)?, state.backup_of(name));
-    let (pause, limit) = (duration(facts.paused_ms / 1000 * 1000), duration(how.pause_ms));
+    let facts = state.current_copy(volume.number)?.1.facts.filter(|facts| facts.paused_ms >= LONG_PAUSE_MS)?;
+    let how = state.backup_of(name);
+    let pause = duration(facts.paused_ms / 1000 * 1000);
+    let limit = duration(how.pause_ms);
     let rarer = if how.every_ms < Some(every_ms) { format!(", so it is made only every {}", rough(every_ms)) } else { String::new() };
     let remedy = if facts.is_cloned { "" } else { "; on XFS or btrfs, the pause does not grow with the data" };
     Some(format!("a backup of volume {name} pauses its services for about {pause} (`backup.pause` allows {limit}){rarer}{remedy}"))

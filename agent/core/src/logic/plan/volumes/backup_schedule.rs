@@ -70,7 +70,8 @@ fn allowed_by_pause(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> 
 }
 
 fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> bool {
-    let (state, now) = (input.state, input.stamp_ms());
+    let state = input.state;
+    let now = input.stamp_ms();
     // Each volume's period has its own offset, so that the copies do not all start at once.
     let spread = fingerprint(name.as_bytes()) % (every_ms / 4).clamp(1, HOUR_MS);
     let begin = period_begin(now.saturating_sub(spread), every_ms, &state.zone_of(volume.node));

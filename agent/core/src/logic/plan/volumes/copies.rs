@@ -88,7 +88,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 
 /// Returns all jobs that are due. Moves and restores come before copies, because users are waiting for them.
 fn all(input: &PlanInput) -> Vec<Work> {
-    let (state, leader) = (input.state, input.me);
+    let state = input.state;
+    let leader = input.me;
     let moved = state.moving().filter(|moving| moves::is_ready(state, moving)).and_then(|moving| {
         let part = moving.next_part()?;
         Some(Work { repository: part.repository, volume: part.new, nodes: moves::nodes(moving), turn: None, lane: Lane::Move })

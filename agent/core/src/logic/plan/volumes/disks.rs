@@ -48,7 +48,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         decisions.extend(located.map(Decision::Propose));
     }
     for one in state.disk_volumes() {
-        let (number, turn) = (one.volume.number, one.disk.turn);
+        let number = one.volume.number;
+        let turn = one.disk.turn;
         match change(input, one) {
             Some(change) => decisions.push(Decision::Propose(Command::Volume(VolumeChange::Disk { number, turn, change }))),
             None => {
@@ -60,7 +61,9 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 
 /// The change that the plan makes to this disk without a call, if any.
 fn change(input: &PlanInput, one: DiskVolume) -> Option<DiskChange> {
-    let (state, node, step) = (input.state, one.volume.node, one.disk.step);
+    let state = input.state;
+    let node = one.volume.node;
+    let step = one.disk.step;
     let is_gone = state.nodes.get(&node).is_none_or(|node| state.is_leaving(node));
     if !one.is_named {
         let is_arriving =
@@ -93,10 +96,12 @@ fn is_off(state: &State, node: NodeId) -> bool {
 /// The call for the disk's current step.
 fn call(input: &PlanInput, one: DiskVolume) -> Option<PlannedCall> {
     let DiskVolume { name, volume, disk, .. } = one;
-    let (node, number) = (volume.node, volume.number);
+    let node = volume.node;
+    let number = volume.number;
     let key = CallKey::Disk(number, disk.turn);
     let order = |opens: bool| {
-        let (name, may_format) = (name.to_owned(), opens && !disk.is_formatted);
+        let name = name.to_owned();
+        let may_format = opens && !disk.is_formatted;
         Some(PlannedCall::OrderDisk(node, DiskOrder { name, number, id: disk.id.clone()?, turn: disk.turn, opens, may_format }))
     };
     let detach = |is_closed: bool| Some(PlannedCall::Disk(key, DiskCall::Detach { id: disk.id.clone()?, at: disk.at.clone(), is_closed }));
@@ -129,7 +134,8 @@ struct Group<'a> {
 
 impl<'a> Group<'a> {
     fn of(input: &PlanInput<'a>, name: &'a str) -> Group<'a> {
-        let (state, names) = (input.state, input.state.used_together(name));
+        let state = input.state;
+        let names = input.state.used_together(name);
         let disks = names.iter().filter_map(|name| state.disk_volume(state.volume(name)?.number)).collect();
         Group { state, names, disks }
     }
@@ -271,7 +277,9 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
 /// Why the services cannot use the disk.
 fn problem(input: &PlanInput, one: DiskVolume) -> Option<Problem> {
     let volume = if one.is_named { one.name.to_owned() } else { format!("{}.{}", one.name, one.volume.number) };
-    let (state, node, disk) = (input.state, one.volume.node, one.disk);
+    let state = input.state;
+    let node = one.volume.node;
+    let disk = one.disk;
     let on = state.nodes.get(&node).map_or(disk.at.machine.as_str(), |node| node.name.as_str());
     if state.is_lost(node) && !is_off(state, node) && !matches!(disk.step, DiskStep::Create | DiskStep::Detach | DiskStep::Free) {
         return Some(Problem::DiskOnLostNode { volume, node: on.into() });

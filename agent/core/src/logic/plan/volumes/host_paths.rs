@@ -104,7 +104,8 @@ fn homes(state: &State, service: &str) -> BTreeSet<NodeId> {
 
 /// `unplaced`: the services that have a task without a node.
 pub(in crate::logic::plan) fn decide<'a>(input: &PlanInput, unplaced: impl Iterator<Item = &'a String>, decisions: &mut Vec<Decision>) {
-    let (state, now) = (input.state, input.now.mono);
+    let state = input.state;
+    let now = input.now.mono;
     let of = |name: &String| state.services.get(name).into_iter().flat_map(|service| service.specs.values());
     let is_awaited = unplaced.flat_map(of).any(|spec| sought(state, spec).next().is_some());
     if !is_awaited && state.nodes.len() == 1 {

@@ -97,7 +97,8 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
 /// Why there is none.
 pub(super) fn successors(input: &PlanInput, loss: &LossRecovery, from: NodeId) -> Result<Vec<NodeId>, String> {
     let state = input.state;
-    let (room, mut why) = (FreeCapacity::new(state).after_ends(), "no other node is ready".to_owned());
+    let room = FreeCapacity::new(state).after_ends();
+    let mut why = "no other node is ready".to_owned();
     let users = || state.services.values().filter(|service| service.spec().data().any(|used| loss.parts.iter().any(|part| part.0 == used)));
     let mut nodes: Vec<&NodeRecord> =
         state.nodes.values().filter(|node| node.id != from && state.takes_tasks(node) && input.can_take_part(node)).collect();

@@ -9,7 +9,8 @@ const BUCKETS_AFTER_MS: u64 = 120_000;
 /// `is_used`: whether a copy or a restore works with a repository. Returns the repository that is being pruned. There is only one, because
 /// the leader does the work.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, is_used: impl Fn(u64) -> bool, decisions: &mut Vec<Decision>) -> Option<u64> {
-    let (observed, now) = (input.observed, input.now.mono);
+    let observed = input.observed;
+    let now = input.now.mono;
     let mut all = input.state.repositories().map(|(number, _)| number);
     if let Some(number) = all.find(|number| observed.is_under_way(CallKey::Prune(*number))) {
         // A restore does not wait.

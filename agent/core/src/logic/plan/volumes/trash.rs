@@ -25,7 +25,8 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         }
     }
     for volume in input.state.given_up_volumes() {
-        let (node, number) = (volume.record.node, volume.record.number);
+        let node = volume.record.node;
+        let number = volume.record.number;
         if !volume.is_over {
             if volume.kept_ms().is_some_and(|kept_ms| waited_ms(volume.since_ms, volume.waited_ms) >= kept_ms) {
                 decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));

@@ -82,7 +82,8 @@ impl BackupUploads {
     }
 
     pub(in crate::logic::replica) fn problem(&self, state: &State) -> Option<Problem> {
-        let (why, bucket) = (self.failure.as_ref()?, backup_bucket(state).filter(|_| has_backup_key(state))?);
+        let why = self.failure.as_ref()?;
+        let bucket = backup_bucket(state).filter(|_| has_backup_key(state))?;
         Some(Problem::BackupFails { bucket: bucket.path.clone(), why: why.clone() })
     }
 }
@@ -145,7 +146,8 @@ impl Replica {
         // The keyring becomes durable before the state does. If the process ends in between, no harm is done: the cluster is still new, so
         // nothing has been encrypted with either key.
         keyring.secrets_key = backup.secrets_key.as_bytes().to_vec();
-        let (mut state, last_index) = (self.state.clone(), self.applied.index().max(backup.index));
+        let mut state = self.state.clone();
+        let last_index = self.applied.index().max(backup.index);
         self.outbox.log(LogLevel::Info, format!("restoring the backup of cluster {}", backup.state.cluster));
         let member = state.restore(self.config.node, backup, nodes);
         self.continue_alone(ticket, &state, member, last_index);
@@ -183,7 +185,8 @@ fn has_backup_key(state: &State) -> bool {
 
 /// Returns the unencrypted backup and the key to encrypt it with, or `None` if no administrator has set a passphrase.
 fn plain_backup(state: &State, config: &Config, time: &ClockTracker, applied: u64, now: u64) -> Option<PlainBackup> {
-    let (name, secrets_key) = (SecretName::new(ProjectName::FIRST, BACKUP_KEY), &config.keyring.as_ref()?.secrets_key);
+    let name = SecretName::new(ProjectName::FIRST, BACKUP_KEY);
+    let secrets_key = &config.keyring.as_ref()?.secrets_key;
     let key = SecretCipher::new(secrets_key).open(&codec::encode(&name), &state.secrets.as_ref()?.get(&name)?.sealed)?;
     let at_ms = time.reading(now);
     let backup = ClusterBackup::new(state.clone(), applied, at_ms, SecretValue::new(secrets_key.clone()));

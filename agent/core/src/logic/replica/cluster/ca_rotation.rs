@@ -41,7 +41,8 @@ impl CertificateTrust {
     /// The command that updates this node's certificate status in the replicated state. `None` if no rotation is in progress, or if the
     /// state is up to date.
     pub(in crate::logic::replica) fn certificate_status_update(&self, state: &State, config: &Config) -> Option<Command> {
-        let (certificate_status, node) = (self.certificate_status()?, config.node);
+        let certificate_status = self.certificate_status()?;
+        let node = config.node;
         let known = state.rotation.as_ref().and_then(|_| state.nodes.get(&node))?.certificate_status;
         (known != certificate_status).then_some(Command::NodeCertificateStatus { node, certificate_status })
     }
@@ -92,7 +93,8 @@ impl Replica {
             return self.outbox.reply(ticket, Answer::Busy);
         };
         keys.term = consensus.term();
-        let (me, ca) = (consensus.member(), keys.ca.clone());
+        let me = consensus.member();
+        let ca = keys.ca.clone();
         keyring.next = Some(keys);
         self.outbox.push(Effect::Keyring(Some(keyring.clone())));
         let unconfirmed = self.state.nodes.values().filter_map(|n| n.member).filter(|m| *m != me).map(|m| (m, false)).collect();

@@ -29,7 +29,8 @@ impl StateDigests {
     }
 
     pub(super) fn handle_entry(&mut self, index: u64, stamp_ms: u64, state: &State, consensus: &RaftNode, now: u64) {
-        let (before, period) = (std::mem::replace(&mut self.stamp_ms, stamp_ms), period_ms(consensus));
+        let before = std::mem::replace(&mut self.stamp_ms, stamp_ms);
+        let period = period_ms(consensus);
         // A member that catches up passes through many periods in a moment.
         if before / period != stamp_ms / period && now >= self.next_in_period {
             self.next_in_period = now + period / 4;

@@ -41,7 +41,10 @@ pub(in crate::logic::replica) fn description(
 /// The update to propose if this node's record no longer matches its machine or build.
 pub(in crate::logic::replica) fn own_update(state: &State, config: &Config) -> Option<Command> {
     let record = state.nodes.get(&config.node)?;
-    let (address, cpus, memory, commands_known) = (config.address.clone(), config.cpus, config.memory, config.kinds_reported());
+    let address = config.address.clone();
+    let cpus = config.cpus;
+    let memory = config.memory;
+    let commands_known = config.kinds_reported();
     let outdated = is_outdated(record, &address, cpus, memory, commands_known);
     outdated.then_some(Command::NodeUpdate { node: config.node, address, cpus, memory, commands_known })
 }

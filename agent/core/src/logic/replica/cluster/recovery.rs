@@ -56,7 +56,8 @@ impl Replica {
                 && !self.contact.is_seatless(n.id, self.now.mono)
         };
         let missing = other_voters(&self.state, &self.config, &self.seat).filter(is_missing).cloned().collect();
-        let (node, name) = (self.config.node, self.config.name.clone());
+        let node = self.config.node;
+        let name = self.config.name.clone();
         Ok(RecoverView { node, name, last_index: consensus.last_index(), last_term: consensus.last_term(), missing })
     }
 

@@ -69,7 +69,8 @@ impl StaleMemberCheck {
 
     /// Returns a message for the user if this member cannot lead because its log is behind.
     pub(in crate::logic::replica) fn why_behind(&self, config: &Config, seat: &OwnSeat, leaderless_ms: u64) -> Option<String> {
-        let (name, needed) = (&config.name, self.committed.index);
+        let name = &config.name;
+        let needed = self.committed.index;
         // Report this only after some time without a leader, because a leader would send the missing entries at once.
         (self.is_behind(seat) && leaderless_ms >= WAITS_MS).then(|| {
             format!(

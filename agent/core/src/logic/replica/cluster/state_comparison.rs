@@ -112,14 +112,17 @@ impl Replica {
 
     /// Computes a digest if one is due, and lets a leader act on its verdicts. Returns whether Raft has new work.
     pub(in crate::logic::replica) fn compare_states(&mut self) -> bool {
-        let (comparing, now) = (&mut self.monitors.comparing, self.now.mono);
+        let comparing = &mut self.monitors.comparing;
+        let now = self.now.mono;
         let Some(consensus) = self.seat.consensus_mut() else { return false };
         consensus.set_abstaining(comparing.stepped_down_within(ABSTAINS_MS, now));
         if compares(&self.state, &self.config) {
             comparing.digests.handle_pause(self.applied.index(), self.applied.changed_at(), &self.state, consensus, now);
         }
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.verdicts.differing().next().is_some()) else { return false };
-        let (verdicts, group, me) = (&mut leading.verdicts, consensus.membership(), consensus.member());
+        let verdicts = &mut leading.verdicts;
+        let group = consensus.membership();
+        let me = consensus.member();
         verdicts.0.retain(|member, _| group.contains(*member));
         let is_outvoted = verdicts.outvote_leader(&group);
         if is_outvoted && !comparing.stepped_down_within(PREVAILS_MS, now) {
@@ -145,7 +148,8 @@ impl Replica {
     }
 
     fn send_replacements(&mut self) {
-        let (applied, now) = (self.applied.index(), self.now.mono);
+        let applied = self.applied.index();
+        let now = self.now.mono;
         let (Some(leading), Some(consensus)) = (&mut self.leading, self.seat.consensus()) else { return };
         let mut snapshots = Vec::new();
         for (member, verdict) in &mut leading.verdicts.0 {

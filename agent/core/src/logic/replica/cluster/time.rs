@@ -115,7 +115,8 @@ impl ClockTracker {
         outbox: &mut Outbox,
     ) -> Option<Command> {
         let early_since = self.early_since.take();
-        let (agreed, now) = (self.agreed_ms(state, config, seat, now)?, now.mono);
+        let agreed = self.agreed_ms(state, config, seat, now)?;
+        let now = now.mono;
         self.clock.catch_up(agreed, now);
         if self.reading(now) <= agreed + CLOCK_TOLERANCE_MS || !state.allows(kinds::CLOCKS) {
             return None;

@@ -63,7 +63,8 @@ impl Replica {
     /// Whether an order may begin although the check fails. Such orders have their growing waits here and not in the state, so that the
     /// checks go on meanwhile, and a corrected DNS record need not wait for hours. They fail at most three times in an hour.
     fn may_insist(&self, name: &str) -> bool {
-        let (waits_ms, now_ms) = (self.config.timings.order_waits_ms, self.time.reading(self.now.mono));
+        let waits_ms = self.config.timings.order_waits_ms;
+        let now_ms = self.time.reading(self.now.mono);
         let problem = self.state.certificate(name).and_then(|record| record.problem.as_ref()).filter(|problem| problem.failed > 0);
         let wait_ms = |failed: u32| waits_ms[(failed as usize).min(waits_ms.len() - 1)];
         let is_due = problem.is_none_or(|problem| problem.not_before_ms.saturating_add(wait_ms(problem.failed)) <= now_ms);
@@ -182,8 +183,10 @@ fn certificate_call(step: &CertificateStep, state: &State, config: &Config, insi
         }
         CertificateStep::Order(name) | CertificateStep::Continue(name) => name.clone(),
     };
-    let (authority, account) = (authority(state, config)?.clone(), state.acme_account()?);
-    let (thumbprint, account) = (account.thumbprint.clone(), open_certificate_key(ACCOUNT, &account.key, config)?);
+    let authority = authority(state, config)?.clone();
+    let account = state.acme_account()?;
+    let thumbprint = account.thumbprint.clone();
+    let account = open_certificate_key(ACCOUNT, &account.key, config)?;
     let dns = if is_wildcard(&name) { Some(dns_access(state, config)?) } else { None };
     if matches!(step, CertificateStep::Order(_)) {
         let key = SecretName::new(ProjectName::FIRST, BINDING);

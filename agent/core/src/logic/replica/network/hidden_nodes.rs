@@ -54,7 +54,8 @@ pub(in crate::logic::replica) fn add_hidden_nodes(
 ) {
     let Some(leading) = leading else { return };
     let hidden: BTreeSet<NodeId> = state.nodes.values().filter(|node| leading.cannot_call(node)).map(|node| node.id).collect();
-    let (me, address) = (config.node, &config.address);
+    let me = config.node;
+    let address = &config.address;
     if hidden.contains(&node) {
         links.calls = state.nodes_calling(node, links);
         if links.calls.keys().any(|caller| hidden.contains(caller)) {

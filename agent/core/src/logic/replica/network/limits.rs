@@ -72,7 +72,8 @@ impl Replica {
             self.network_limits().flat_map(|(node, limits)| limits.iter().filter_map(|limit| problem(node.clone(), limit.clone())));
         let ports = self.state.services.values().flat_map(|service| service.spec().ports.iter().map(|port| (&service.name, port)));
         of_nodes.chain(ports.filter_map(|(service, port)| {
-            let (address, port) = (port.at.clone()?, port.public?.into());
+            let address = port.at.clone()?;
+            let port = port.public?.into();
             let lack = NetworkLimit::NoAddress { at: address.clone() };
             let all_lack = self.network_limits().map(|(_, limits)| limits.contains(&lack)).min()?;
             all_lack.then(|| Problem::PortAddressMissing { service: service.clone(), port, address })

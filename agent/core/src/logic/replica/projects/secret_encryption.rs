@@ -65,7 +65,8 @@ pub(in crate::logic::replica) fn seal_version(
     project: &ProjectName,
     draft: VersionDraft,
 ) -> Result<ProjectVersion, String> {
-    let (sealer, mut secrets) = (SecretCipher::new(&keyring.secrets_key), SealedSecrets::new());
+    let sealer = SecretCipher::new(&keyring.secrets_key);
+    let mut secrets = SealedSecrets::new();
     for (name, StackSecret { stack, value }) in draft.secrets {
         let refuse = |why: String| format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX));
         // A version must not replace the login for a registry.

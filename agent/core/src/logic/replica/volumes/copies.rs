@@ -276,10 +276,12 @@ fn copy_order(
         let (_, copy) = state.standby_lacks(standby).filter(|(from, _)| *from == repository)?;
         return Some(CopyOrder { fill_from: Some(copy.snapshot.clone()), is_standby: true, rate, ..plain });
     }
-    let (copies, how) = (state.repository(repository)?, state.backup_of(name).clone());
+    let copies = state.repository(repository)?;
+    let how = state.backup_of(name).clone();
     let running = state.tasks.values().filter(|task| task.wanted && task.seen.state == TaskState::Running && task.node == node);
     let users = running.filter(|task| !how.before.is_empty() && state.users_of_volume(name).any(|user| user == task.service));
-    let (bytes, is_awaited) = (copies.newest.as_ref().map_or(0, |copy| copy.bytes), state.awaited_volumes().contains(name));
+    let bytes = copies.newest.as_ref().map_or(0, |copy| copy.bytes);
+    let is_awaited = state.awaited_volumes().contains(name);
     let is_older = |ms: Option<u64>, than: u64| ms.is_none_or(|ms| at_ms >= ms.saturating_add(than));
     // A node of an earlier release reads no shares, so its copies are read back whole instead.
     let is_unproved = is_older(copies.proved_ms.max(copies.read_until_ms), COPIES_READ_WITHIN_MS);
@@ -303,7 +305,8 @@ fn copy_order(
 
 /// Every manager can derive the secret of each repository, so no log entry contains it.
 pub(super) fn secret_of_copies(repository: u64, state: &State, config: &Config) -> Option<SecretValue> {
-    let (keyring, name) = (config.keyring.as_ref()?, &state.repository(repository)?.name);
+    let keyring = config.keyring.as_ref()?;
+    let name = &state.repository(repository)?.name;
     Some(SecretValue::new(derived_key(&keyring.secrets_key, &format!("disco copies {name}")).to_vec()))
 }
 
@@ -328,7 +331,8 @@ mod tests {
     #[test]
     fn the_shares_of_a_week_cover_each_pack_once_however_often_copies_are_made() {
         for every_ms in [60_000, 3_600_000, 86_400_000, COPIES_READ_WITHIN_MS] {
-            let (mut reads, begin) = (vec![0; 1 << 16], 1_798_000_123_456);
+            let mut reads = vec![0; 1 << 16];
+            let begin = 1_798_000_123_456;
             for at_ms in (begin..begin + COPIES_READ_WITHIN_MS).step_by(every_ms as usize) {
                 let (first, count) = share(at_ms, at_ms + every_ms);
                 (0..count).for_each(|step| reads[usize::from(first.wrapping_add(step as u16))] += 1);

@@ -24,7 +24,8 @@ impl Replica {
 
     /// Handles the result of a call with the key `Disk` or `Disks`.
     pub(in crate::logic::replica) fn handle_disk_answer(&mut self, key: CallKey, outcome: ProviderResult) {
-        let (state, now) = (&self.state, self.now.mono);
+        let state = &self.state;
+        let now = self.now.mono;
         if let ProviderResult::Failed { why, .. } = &outcome {
             self.outbox.push(Effect::Log { level: LogLevel::Warn, text: format!("the call {key:?} failed: {why}") });
         }

@@ -15,8 +15,10 @@ use disco_model::{
 impl Replica {
     pub(in crate::logic::replica) fn prune(&mut self, repository: u64) -> Option<()> {
         let copies = self.state.repository(repository)?;
-        let (round, retention) = (copies.pruning?.round, self.state.retention(copies));
-        let (keeper, secret) = (self.keeper_access(repository)?, secret_of_copies(repository, &self.state, &self.config)?);
+        let round = copies.pruning?.round;
+        let retention = self.state.retention(copies);
+        let keeper = self.keeper_access(repository)?;
+        let secret = secret_of_copies(repository, &self.state, &self.config)?;
         self.leading.as_mut()?.observed.begin(CallKey::Prune(repository), self.now.mono);
         match keeper {
             Ok(keeper) => self.outbox.push(Effect::Prune(Box::new(PruneOrder { repository, round, keeper, secret, retention }))),

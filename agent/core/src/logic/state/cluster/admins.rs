@@ -36,7 +36,9 @@ impl State {
         by: &CertificateRequester,
         scope: Option<AdminScope>,
     ) -> CommandOutcome {
-        let (stamp_ms, ca, issued_by) = (self.stamp_ms, self.signing_ca(), self.issuer(by, &key));
+        let stamp_ms = self.stamp_ms;
+        let ca = self.signing_ca();
+        let issued_by = self.issuer(by, &key);
         let Some(admins) = &mut self.admins else { return no_list() };
         if key.0.len() != 32 || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
             return CommandOutcome::refused(
@@ -61,7 +63,8 @@ impl State {
             return CommandOutcome::because(RefusalReason::TooManyAdmins { max: ADMINS_MAX });
         }
         let name = free_name(admins, if name.is_empty() { format!("admin-{:.8}", id.to_string()) } else { name.into() });
-        let (issued_ms, renewed_ms) = (stamp_ms, stamp_ms);
+        let issued_ms = stamp_ms;
+        let renewed_ms = stamp_ms;
         admins.listed.push(AdminRecord {
             name: name.clone(),
             key,

@@ -93,7 +93,8 @@ impl ClusterBackup {
     /// The bytes are no backup, or this build cannot use it.
     pub fn read(bytes: &[u8]) -> Result<ClusterBackup, ClusterBackupError> {
         let backup: ClusterBackup = codec::decode(bytes).map_err(|_| ClusterBackupError::Undecodable)?;
-        let (state, key) = (&backup.state, backup.secrets_key.as_bytes());
+        let state = &backup.state;
+        let key = backup.secrets_key.as_bytes();
         if state.kinds_allowed() > KINDS_KNOWN {
             return Err(ClusterBackupError::TooNew);
         }

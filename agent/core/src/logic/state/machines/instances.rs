@@ -104,7 +104,8 @@ impl State {
             return refused;
         }
         let wanted_again = instance.desired == InstanceDesired::Stopped && desired == InstanceDesired::Running;
-        let (operation, node) = (instance.operation, instance.node);
+        let operation = instance.operation;
+        let node = instance.node;
         if let Some(instance) = self.instances.get_mut(&operation) {
             instance.desired = desired;
         }
@@ -118,7 +119,8 @@ impl State {
 
     /// Marks a machine for termination, as proposed by the leader's plan. If the reason no longer applies, the machine is kept.
     pub(in crate::logic::state) fn instance_end(&mut self, operation: OperationId, why: EndReason) -> CommandOutcome {
-        let (machines, desired) = (self.machines().count(), self.desired_nodes as usize);
+        let machines = self.machines().count();
+        let desired = self.desired_nodes as usize;
         let Some(instance) = self.instances.get(&operation).filter(|i| !i.ended()) else {
             return CommandOutcome::refused("not_found", format!("no instance of operation {operation}"));
         };
@@ -151,7 +153,8 @@ impl State {
         seen: InstanceState,
         problem: &str,
     ) -> CommandOutcome {
-        let (stamp, knows_twins) = (self.stamp_ms, self.allows(kinds::SCRIPT_PROVIDER));
+        let stamp = self.stamp_ms;
+        let knows_twins = self.allows(kinds::SCRIPT_PROVIDER);
         let Some(instance) = self.instances.get_mut(&operation) else {
             return CommandOutcome::refused("not_found", format!("no operation {operation}"));
         };
@@ -210,7 +213,8 @@ impl State {
     /// node's removal depends on the instance's record.
     fn forget_ended(&mut self) {
         let ended = self.instances.values().filter(|i| i.ended() && i.node.is_none_or(|node| !self.nodes.contains_key(&node)));
-        let (mut oldest, mut count) = (None, 0);
+        let mut oldest = None;
+        let mut count = 0;
         for instance in ended {
             count += 1;
             oldest = oldest.into_iter().chain([(instance.ordinal, instance.operation)]).min();

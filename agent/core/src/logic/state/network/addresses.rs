@@ -97,7 +97,8 @@ impl State {
     pub(in crate::logic::state) fn give_address(&mut self, number: TaskNumber) {
         let Some(task) = self.tasks.get(&number).filter(|task| self.spec_of(task).is_some_and(ServiceSpec::has_address)) else { return };
         let Some(address) = self.next_address(&task.service, task.follows) else { return };
-        let (service, ordinal) = (task.service.clone(), self.next_ordinal_for(task));
+        let service = task.service.clone();
+        let ordinal = self.next_ordinal_for(task);
         let before = self.tasks_of(&service).find(|task| task.address.map(offset_of) == Some(offset_of(address))).map(|task| task.number);
         before.and_then(|before| self.tasks.get_mut(&before)).into_iter().for_each(|task| task.address = None);
         self.tasks.get_mut(&number).into_iter().for_each(|task| task.address = Some(address));

@@ -35,7 +35,9 @@ impl State {
         if !self.serves_public_names(node) {
             return IngressTable::default();
         }
-        let (mut routes, mut request_logs, mut held) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        let mut routes = Vec::new();
+        let mut request_logs = BTreeMap::new();
+        let mut held = BTreeSet::new();
         let mut listening = |service: &str, port: u16| {
             let mut tasks = self.listening(service, port);
             // A task that drains alone must not get further requests.
@@ -164,7 +166,8 @@ impl State {
         for (service, spec) in others.chain(services.iter().map(|(name, spec)| (name.as_str(), spec))) {
             for name in spec.public.iter().flat_map(|public| &public.names) {
                 if let Some(other) = known.insert(name, service) {
-                    let (other, service) = (project.short_name(other), project.short_name(service));
+                    let other = project.short_name(other);
+                    let service = project.short_name(service);
                     let name = if name.host.is_empty() { "`public: true`".to_owned() } else { format!("the public name {name}") };
                     return Err(format!("the services `{other}` and `{service}` both have {name}"));
                 }
@@ -175,7 +178,8 @@ impl State {
                 if let Some((other, known)) = own.insert(host, (service, secret.clone()))
                     && known != secret
                 {
-                    let (other, service) = (project.short_name(other), project.short_name(service));
+                    let other = project.short_name(other);
+                    let service = project.short_name(service);
                     return Err(format!("the services `{other}` and `{service}` bring different certificates for {host}"));
                 }
             }
@@ -187,7 +191,9 @@ impl State {
             else {
                 continue;
             };
-            let (other, service, host) = (project.short_name(other), project.short_name(service), &name.host);
+            let other = project.short_name(other);
+            let service = project.short_name(service);
+            let host = &name.host;
             return Err(format!("the service `{other}` brings a certificate for {host}, which `{service}` of another project has too"));
         }
         // A name with `*` must not cover a name of another project. Otherwise the other project would receive visitors and cookies that are
@@ -197,7 +203,8 @@ impl State {
             if let Some((name, service)) =
                 known.iter().find(|(name, service)| is_covered(name) && ProjectName::of(service) != ProjectName::of(owner))
             {
-                let (owner, service) = (project.short_name(owner), project.short_name(service));
+                let owner = project.short_name(owner);
+                let service = project.short_name(service);
                 return Err(format!("the service `{owner}` has {wide}, which includes {name} of `{service}` in another project"));
             }
         }

@@ -45,7 +45,9 @@ impl State {
                 }
                 // A task that has ended needs no links. Its network is gone, so its node could not open them.
                 if is_fixed && task.node == node && !task.seen.state.ended() {
-                    let (service, name, target) = (task.service.clone(), name.clone(), target.to_owned());
+                    let service = task.service.clone();
+                    let name = name.clone();
+                    let target = target.to_owned();
                     // `check_service` limits the number of links.
                     table.links.push(Link { task: task.number, service, name, index: index as u8, target });
                 }
@@ -184,7 +186,8 @@ impl State {
 
     fn endpoint(&self, task: &TaskRecord) -> Option<TaskEndpoint> {
         let address = self.spec_of(task).and(self.nodes.get(&task.node))?.address.clone();
-        let (own_network, routed) = (task.seen.listening.is_some(), self.seat_address(task).filter(|_| task.is_routed()));
+        let own_network = task.seen.listening.is_some();
+        let routed = self.seat_address(task).filter(|_| task.is_routed());
         // Before the first scan, `ports_of` has the ports on the node, which are not those at the task's address.
         let ports = if routed.is_some() && !own_network { BTreeMap::new() } else { self.ports_of(task) };
         let routed = routed.filter(|_| !self.may_sleep(task));

@@ -43,7 +43,8 @@ impl State {
         let mut owners: BTreeMap<u16, Vec<(&str, &PortSpec)>> = BTreeMap::new();
         for (name, port) in all.iter().flat_map(|(name, spec)| spec.ports.iter().map(move |port| (name.as_str(), port))) {
             let Some(number) = port.public else { continue };
-            let (short, rivals) = (project.short_name(name), owners.entry(number).or_default());
+            let short = project.short_name(name);
+            let rivals = owners.entry(number).or_default();
             if number == PORT && !port.udp && !is_old(name, port) {
                 return Err(format!("service `{short}` cannot have the public port {PORT}, at which the nodes listen: choose another one"));
             }
@@ -127,7 +128,9 @@ impl State {
             let is_repeated = *only_ipv6 && self.ports_in_use(&service.name, *node).any(|other| other.port == *port && !other.only_ipv6);
             let is_wanted = (!declared.is_host_mode() || has_task) && !is_repeated;
             let node = self.nodes.get(node).filter(|node| node.state != NodeState::Lost && is_wanted)?.name.clone();
-            let (service, only_ipv6, holder) = (service.name.clone(), *only_ipv6, holder.clone());
+            let service = service.name.clone();
+            let only_ipv6 = *only_ipv6;
+            let holder = holder.clone();
             Some(Problem::PortInUse { node, service, port: port.public.into(), udp: port.udp, only_ipv6, holder, has_task })
         })
     }

@@ -20,7 +20,8 @@ impl State {
     pub(super) fn check_routes(&self, project: &ProjectName, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
         let others = self.services.iter().filter(|(name, _)| !project.owns(name)).map(|(name, service)| (name, service.spec()));
         let all: BTreeMap<&String, &ServiceSpec> = others.chain(services).collect();
-        let (mut hosts, mut bytes) = (Hosts::new(), 0);
+        let mut hosts = Hosts::new();
+        let mut bytes = 0;
         for public in all.values().flat_map(|spec| &spec.public) {
             for route in public.all_routes().iter() {
                 bytes += route.names.len() * codec::encoded_len(&route.options);

@@ -40,7 +40,8 @@ impl State {
         };
         let callers = self.services_with(calls_here);
         names.extend(book.holders().filter(|name| callers.contains(name) && self.live_specs(name).into_iter().any(calls_here)));
-        let (mut members, auth_ports) = (BTreeMap::new(), self.auth_ports());
+        let mut members = BTreeMap::new();
+        let auth_ports = self.auth_ports();
         for name in names {
             let Some(mut member) = self.member(name, book) else { continue };
             for port in auth_ports.get(name).into_iter().flatten().map(|number| ServicePort { number: *number, udp: false }) {
@@ -86,7 +87,8 @@ impl State {
     }
 
     fn member(&self, name: &str, book: &AddressBook) -> Option<NetworkService> {
-        let (specs, service) = (self.live_specs(name), self.services.get(name));
+        let specs = self.live_specs(name);
+        let service = self.services.get(name);
         let newest = *specs.last()?;
         let options = newest.network_options();
         let answering = self.answering(name);

@@ -80,7 +80,8 @@ impl State {
         if let Some(name) = order.secrets.iter().find(|name| !is_secret_name(name)) {
             return Err(format!("no secret can have the name `{}`", bounded(name, NAME_BYTES_MAX)));
         }
-        let (node, builder) = (self.build_node(order, &options)?, bounded(&options.image, NAME_BYTES_MAX));
+        let node = self.build_node(order, &options)?;
+        let builder = bounded(&options.image, NAME_BYTES_MAX);
         let image = self.pushed_image(&options.image);
         let image = image.ok_or_else(|| format!("the cluster lacks the builder image: `disco image push {builder}` sends it"))?;
         let memory = options.memory.unwrap_or(node.memory / 2);

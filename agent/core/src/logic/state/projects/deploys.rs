@@ -165,7 +165,8 @@ impl State {
         let used = self.services.values().filter(|service| project.owns(&service.name)).flat_map(|service| service.spec().data());
         let left = used.filter(counts).find(|name| self.volume(name).is_some() && declared().all(|kept| kept != *name));
         let Some((left, new)) = left.zip(declared().filter(counts).find(|name| self.volume(name).is_none())) else { return Ok(()) };
-        let (left, new) = (project.short_name(left), project.short_name(new));
+        let left = project.short_name(left);
+        let new = project.short_name(new);
         Err(format!(
             "it leaves the volume `{left}`, and `{new}` would begin empty; keep the name, or remove the old one in a commit of its own"
         ))

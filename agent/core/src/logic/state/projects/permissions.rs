@@ -80,7 +80,8 @@ impl State {
     }
 
     fn check_rights_of_service(&self, project: &ProjectName, name: &str, spec: &ServiceSpec, rights: Permissions) -> Result<(), String> {
-        let (known, short) = (self.services.get(name), project.short_name(name));
+        let known = self.services.get(name);
+        let short = project.short_name(name);
         rights.check_service(name, spec, known.and_then(|known| known.spec().external.as_deref()))?;
         // A guest gets all that the network of its owner reaches, and the owner's present tasks may be an administrator's.
         if let Some(owner) = spec.network_owner().filter(|owner| known.is_none_or(|known| known.spec().network_owner() != Some(owner))) {
@@ -100,7 +101,8 @@ impl State {
     }
 
     fn check_may_replace(&self, project: &ProjectName, name: &str, rights: Permissions) -> Result<(), String> {
-        let (known, short) = (self.services.get(name), project.short_name(name));
+        let known = self.services.get(name);
+        let short = project.short_name(name);
         // Old tasks stay if the update stops, and start again with the new secrets.
         let mut in_use =
             known.into_iter().flat_map(|known| self.tasks_of(name).filter_map(|task| known.specs.get(&task.version)).chain([known.spec()]));

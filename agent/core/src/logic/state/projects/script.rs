@@ -36,7 +36,8 @@ impl State {
             return CommandOutcome::refused("stale", format!("the modules in force are version {}", script.version));
         }
         let digest = digest(&declaration);
-        let (first, new_modules) = (script.applied == 0, script.applied != version);
+        let first = script.applied == 0;
+        let new_modules = script.applied != version;
         let repeated = !new_modules && (script.digest == digest || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
         let set = ModuleSet { rights: script.rights(), ..script.current().cloned().unwrap_or_default() };
         let is_undo = script.failed.is_some();
@@ -179,7 +180,8 @@ impl State {
         if self.allows(kinds::LOCAL_VOLUMES) && (set.version != 0 || declaration.missing_files().is_empty()) {
             self.check_together(project, declaration)?;
         }
-        let (mut count, mut bytes) = (self.keys_count(), self.kv_bytes);
+        let mut count = self.keys_count();
+        let mut bytes = self.kv_bytes;
         for (key, value) in &declaration.keys {
             if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
                 return Err(format!("a key has 1 to {KEY_BYTES_MAX} printable bytes"));
@@ -202,7 +204,8 @@ impl State {
     fn check_copies(&self, project: &ProjectName, declaration: &Declaration) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name)).map(|service| service.spec());
         let count = |spec: &ServiceSpec| spec.replicas.most().unwrap_or(0) as usize;
-        let (copies, max) = (declaration.services.values().chain(others).map(count).sum::<usize>(), self.capacity().tasks);
+        let copies = declaration.services.values().chain(others).map(count).sum::<usize>();
+        let max = self.capacity().tasks;
         if copies > max && self.allows(kinds::CAPACITY) {
             return Err(format!("the cluster would have {copies} tasks, the most is {max}; lower `replicas`, or start a second cluster"));
         }

@@ -65,7 +65,8 @@ impl State {
         if let Err(refused) = self.check_secrets(project, &values).and_then(|()| self.open_project(project)) {
             return refused;
         }
-        let (mut changed, set_by) = (BTreeSet::new(), self.allows(kinds::VERSIONS).then_some(SecretOrigin::Hand));
+        let mut changed = BTreeSet::new();
+        let set_by = self.allows(kinds::VERSIONS).then_some(SecretOrigin::Hand);
         for (name, sealed) in values {
             let key = SecretName::new(project.clone(), &name);
             let is_usual = is_secret_name(&name) && !key.is_reserved() && self.allows(kinds::FAILED_UPDATES);
@@ -92,7 +93,9 @@ impl State {
         let others = self.secrets.iter().flatten().filter(|(key, _)| key.project != *project || !values.contains_key(&key.name));
         let sizes = others.map(|(_, record)| record.sealed.len()).chain(values.values().map(Vec::len));
         let (count, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
-        let (each, all, is_new) = (self.capacity().secret_bytes, self.capacity().secrets_bytes, self.allows(kinds::CAPACITY));
+        let each = self.capacity().secret_bytes;
+        let all = self.capacity().secrets_bytes;
+        let is_new = self.allows(kinds::CAPACITY);
         if !is_new && (values.values().any(|sealed| sealed.len() > each + SEAL_BYTES) || bytes > all || count > SECRETS_MAX_BEFORE) {
             let most = format!("a cluster keeps at most {SECRETS_MAX_BEFORE} secrets of {all} bytes together");
             return Err(CommandOutcome::refused("limit", format!("{most}, and each has at most {each}")));
@@ -123,7 +126,8 @@ impl State {
 
     /// Returns the names of those that had a previous value. The replaced value becomes the previous one.
     fn swap_secrets(&mut self, project: &ProjectName, names: &[String]) -> BTreeSet<String> {
-        let (now, mut changed) = (self.stamp_ms, BTreeSet::new());
+        let now = self.stamp_ms;
+        let mut changed = BTreeSet::new();
         for name in BTreeSet::from_iter(names) {
             let Some(known) = self.secrets.as_mut().and_then(|secrets| secrets.get_mut(&SecretName::new(project.clone(), name))) else {
                 continue;

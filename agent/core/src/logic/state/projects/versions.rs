@@ -73,7 +73,8 @@ impl State {
 
     /// Checks what can be checked without running the script. `disco plan` makes the same call.
     pub(crate) fn check_version(&self, project: &ProjectName, version: &ProjectVersion) -> Result<(), CommandOutcome> {
-        let (files, most) = (&version.files, self.capacity());
+        let files = &version.files;
+        let most = self.capacity();
         let refused = |code, why| Err(CommandOutcome::refused(code, why));
         if !files.contains_key(ENTRY) {
             return refused("invalid", format!("the modules lack `{ENTRY}`, which a cluster's script begins with"));
@@ -312,7 +313,8 @@ fn differences(project: &ProjectName, old: &ModuleSet, new: &ModuleSet) -> [Vec<
 fn changed_files(old: &ModuleSet, new: &ModuleSet) -> Vec<String> {
     let mut names = changed(&old.files, &new.files);
     names.retain(|name| name != LIST);
-    let (old, new) = (FileList::of(&old.files), FileList::of(&new.files));
+    let old = FileList::of(&old.files);
+    let new = FileList::of(&new.files);
     names.extend(changed(&old.found, &new.found).into_iter().chain(changed(&old.on_node, &new.on_node)).collect::<BTreeSet<_>>());
     names
 }

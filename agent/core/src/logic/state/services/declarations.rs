@@ -168,7 +168,8 @@ impl State {
     /// Adds the next version, and returns its number. If the change does not affect a task's process, the task moves to the new version
     /// without a restart. For any other `cause`, all tasks are replaced.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: VersionCause) -> u64 {
-        let (remembers_restart, stops_first) = (self.allows(kinds::VERSION_HISTORY), self.allows(kinds::HAND_OVER));
+        let remembers_restart = self.allows(kinds::VERSION_HISTORY);
+        let stops_first = self.allows(kinds::HAND_OVER);
         let takes_back = self.allows(kinds::FAILED_UPDATES);
         let migration = self.next_migration(name, &spec);
         let count = spec.replica_range().zip(self.services.get(name)).map(|(range, old)| self.desired(old).clamp(range.min, range.max));
@@ -396,7 +397,8 @@ impl State {
     }
 
     pub(in crate::logic::state) fn record_rollout(&mut self, name: &str, version: u64, roll: Rollout) -> CommandOutcome {
-        let (attempt, shown) = (self.attempt_of(name), self.version_text(name, version));
+        let attempt = self.attempt_of(name);
+        let shown = self.version_text(name, version);
         let takes_back = self.allows(kinds::FAILED_UPDATES);
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         if service.version != version {

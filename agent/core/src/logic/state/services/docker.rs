@@ -73,7 +73,8 @@ impl State {
     }
 
     fn search(&self, target: &DockerTarget) -> Search<'_> {
-        let (mut found, mut is_watched) = (Vec::new(), false);
+        let mut found = Vec::new();
+        let mut is_watched = false;
         for node in self.nodes.values() {
             let Some(docker) = node.docker.as_ref().filter(|_| may_have(node, target)) else { continue };
             is_watched = true;

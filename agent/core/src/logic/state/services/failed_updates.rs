@@ -59,13 +59,15 @@ impl State {
         let Some(service) = self.services.get(name).filter(|_| self.allows(kinds::FAILED_UPDATES) && single_of(name).is_none()) else {
             return;
         };
-        let (spec, project) = (service.spec(), ProjectName::of(name));
+        let spec = service.spec();
+        let project = ProjectName::of(name);
         let (goes_back, takes_change_back, task) = match attempt {
             Attempt::Failed { task } => (spec.goes_back(), spec.takes_change_back(), task),
             Attempt::Waited => (spec.update.rollback, spec.update.rollback, None),
         };
         let changed = service.completed_spec().map(|old| self.changed_volumes(name, old)).unwrap_or_default();
-        let (has_worked, is_same) = (service.last_completed.is_some(), service.completed_spec() == Some(spec));
+        let has_worked = service.last_completed.is_some();
+        let is_same = service.completed_spec() == Some(spec);
         let may_return = goes_back && !is_same && changed.is_empty() && service.rollback_target().is_some();
         self.keep_new_image(name, changed);
         match self.services.get(name).and_then(|service| service.origin.clone()) {
@@ -134,7 +136,8 @@ impl State {
     ) {
         let Some(script) = self.script_of(project).filter(|script| script.failed.is_none()) else { return };
         let Some((set, number)) = script.current().and_then(|set| Some((set, set.number?))) else { return };
-        let (version, is_of_commit) = (set.version, set.commit.is_some());
+        let version = set.version;
+        let is_of_commit = set.commit.is_some();
         let failed = FailedVersion { version, number, service: service.into(), why: why.into(), task, is_of_commit };
         self.change_version(project, number, |set| _ = set.failure.get_or_insert_with(|| bounded(why, EVENT_TEXT_BYTES_MAX * 2)));
         self.event("version.failed", project.name(), &format!("version {number}: {why}"));
@@ -156,7 +159,8 @@ impl State {
         declaration: &mut Declaration,
         secrets: &mut SecretChanges,
     ) -> BTreeSet<String> {
-        let (mut changed, mut left_out) = (BTreeMap::new(), Vec::new());
+        let mut changed = BTreeMap::new();
+        let mut left_out = Vec::new();
         let updated_images = self.script_of(project).and_then(|script| script.current()?.updated_images.as_ref());
         for (name, spec) in &mut declaration.services {
             if let Some((container, digest)) = spec.container.as_mut().zip(updated_images.and_then(|images| images.get(name))) {
@@ -191,7 +195,8 @@ impl State {
     /// Called when new modules have taken effect. `before`: the project's services until then.
     pub(in crate::logic::state) fn note_origins(&mut self, project: &ProjectName, before: &BTreeMap<String, Before>) {
         let Some(script) = self.script_of(project).filter(|_| self.allows(kinds::FAILED_UPDATES)) else { return };
-        let (number, failed) = (script.number_in_force.filter(|_| script.is_return.is_none()), script.failed.clone());
+        let number = script.number_in_force.filter(|_| script.is_return.is_none());
+        let failed = script.failed.clone();
         for service in self.services.values_mut().filter(|service| project.owns(&service.name) && single_of(&service.name).is_none()) {
             let before = before.get(&service.name);
             let is_changed = before.is_none_or(|before| before.version != service.version);
@@ -276,7 +281,8 @@ impl State {
         let went_back = went_back
             .filter_map(|service| Some(Problem::UpdateWentBack { service: service.name.clone(), why: service.went_back.clone()? }));
         let waiting = self.services.values().filter_map(move |service| {
-            let (name, volumes) = (&service.name, service.changed_data.as_ref()?.volumes.clone());
+            let name = &service.name;
+            let volumes = service.changed_data.as_ref()?.volumes.clone();
             let old = service.rollback_target().map(|version| &service.specs[&version]);
             let copy = |volume: &String| Some(self.copy_before_change(name, old?, volume)?.snapshot());
             let snapshots = volumes.iter().map(copy).collect::<Option<_>>().unwrap_or_default();

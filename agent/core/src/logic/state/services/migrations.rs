@@ -41,7 +41,8 @@ impl State {
         let would_migrate = self.needs_migration(&name, &spec);
         self.set_spec(name.clone(), spec);
         let Some(service) = self.services.get_mut(&name).filter(|service| service.migration.is_some()) else { return };
-        let (version, spec) = (service.version, service.spec());
+        let version = service.version;
+        let spec = service.spec();
         let has_run = service.last_completed.and_then(|last| service.specs.get(&last)).is_some_and(|last| last.migrates_like(spec));
         let is_unmigrated = service.unmigrated.as_ref().is_some_and(|all| all.contains(&fingerprint_of(spec)));
         if has_run || (would_migrate && !is_unmigrated) {

@@ -16,7 +16,8 @@ impl State {
     /// The other services of the project that have data and the same image as this one.
     pub(crate) fn fellows<'a>(&'a self, name: &'a str, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a ServiceRecord> {
         let image = |spec: &'a ServiceSpec| spec.data().next().and(spec.container.as_ref()).map(|container| &container.image.name);
-        let (own, project) = (image(spec), ProjectName::of(name));
+        let own = image(spec);
+        let project = ProjectName::of(name);
         let others = own.into_iter().flat_map(|_| self.services.values()).filter(move |other| other.name != name);
         others.filter(move |other| project.owns(&other.name) && single_of(&other.name).is_none() && image(other.spec()) == own)
     }

@@ -45,7 +45,8 @@ impl State {
 
     /// Those of `among` that start after this service, directly or through others of them.
     pub(super) fn dependents<'a>(&self, name: &'a str, among: &'a [String]) -> BTreeSet<&'a str> {
-        let (mut found, mut open) = (BTreeSet::new(), vec![name]);
+        let mut found = BTreeSet::new();
+        let mut open = vec![name];
         while let Some(name) = open.pop() {
             let waits =
                 |other: &&String| self.services.get(*other).is_some_and(|other| other.spec().awaited().any(|awaited| awaited == name));

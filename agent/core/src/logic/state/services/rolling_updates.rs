@@ -42,7 +42,8 @@ impl State {
     /// See `TaskOrder::drains`. Only the ingress waits for a task. So for other callers, draining helps only if another task takes over.
     pub(super) fn drains(&self, task: &TaskRecord, is_auth: bool) -> bool {
         let Some(service) = self.services.get(&task.service).filter(|_| !task.wanted) else { return false };
-        let (spec, is_visited) = (service.spec(), is_auth || service.spec().public.is_some());
+        let spec = service.spec();
+        let is_visited = is_auth || service.spec().public.is_some();
         let is_linked = || self.specs_in_use().any(|(_, other)| other.linked().any(|target| self.reached_as(target) == service.name));
         let is_called = || spec.has_public_port() || (!self.ports_of(task).is_empty() && (spec.networks.is_some() || is_linked()));
         if self.tasks_of(&task.service).any(|other| self.takes_connections(other)) {

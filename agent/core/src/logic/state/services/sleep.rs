@@ -24,7 +24,8 @@ impl State {
     pub(in crate::logic::state) fn sleepers_of(&self, node: NodeId) -> BTreeMap<TaskNumber, SleepableTask> {
         let sleeper = |task: &TaskRecord| {
             let spec = self.spec_of(task).filter(|spec| spec.sleep_ms.is_some())?;
-            let (first, is_container) = (self.first_port(spec), spec.container.is_some());
+            let first = self.first_port(spec);
+            let is_container = spec.container.is_some();
             let port = self.ports_of(task).into_keys().find(|port| first.is_none_or(|first| first == *port));
             let listens = port.is_some() && (task.seen.listening.is_some() || !is_container);
             let after_ms = spec.sleep_ms.filter(|_| listens && task.seen.state == TaskState::Running);
@@ -46,7 +47,8 @@ impl State {
 
     /// Whether `service` needs `other`, also through further services.
     fn needs(&self, service: &str, other: &str) -> bool {
-        let (mut open, mut seen) = (vec![service], BTreeSet::new());
+        let mut open = vec![service];
+        let mut seen = BTreeSet::new();
         while let Some(service) = open.pop().and_then(|name| self.services.get(name)) {
             open.extend(self.needed_by(service.spec()).map(|(name, _)| name).filter(|name| seen.insert(*name)));
         }

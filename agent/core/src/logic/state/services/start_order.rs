@@ -35,7 +35,8 @@ impl State {
 
     /// The services that this one waits for or links to, also through further services.
     pub(super) fn needed_services<'a>(&'a self, name: &str) -> BTreeSet<&'a str> {
-        let (mut open, mut found) = (Vec::from_iter(self.services.get(name)), BTreeSet::new());
+        let mut open = Vec::from_iter(self.services.get(name));
+        let mut found = BTreeSet::new();
         while let Some(service) = open.pop() {
             let next = service.spec().awaited().chain(service.spec().linked()).filter(|next| found.insert(*next));
             open.extend(next.filter_map(|next| self.services.get(next)));
@@ -127,7 +128,8 @@ impl State {
                     return Err(format!("service `{}`: `after` names `{}`, which is no service", short(name), short(other)));
                 };
                 if *milestone == WaitCondition::Done && awaited.restart.policy == RestartPolicy::Always {
-                    let (name, other) = (short(name), short(other));
+                    let name = short(name);
+                    let other = short(other);
                     return Err(format!(
                         "service `{name}`: `after.{other}` cannot be \"done\": {other} never ends, because its `restart` is \"always\""
                     ));
@@ -163,7 +165,8 @@ impl State {
 /// cycle.
 fn circle<'a>(all: &BTreeMap<&'a str, &'a ServiceSpec>, start: &'a str) -> Option<Vec<&'a str>> {
     let mut came_from: BTreeMap<&str, &str> = BTreeMap::new();
-    let (mut open, mut seen) = (vec![start], BTreeSet::new());
+    let mut open = vec![start];
+    let mut seen = BTreeSet::new();
     while let Some(name) = open.pop() {
         for next in all.get(name).iter().flat_map(|spec| spec.awaited()) {
             if next == start {

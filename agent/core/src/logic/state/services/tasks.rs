@@ -27,12 +27,21 @@ impl State {
             let spec = self.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
             // The spec of a removed service no longer exists. Its tasks only have to stop, and the node has stored how to stop them.
             let wanted = task.wanted && spec.is_some();
-            let (service, spec) = (task.service.clone(), spec.cloned().unwrap_or_default().without_range());
-            let (user, volumes, link_ports) = (self.user_of(&service), self.volume_numbers(&spec), self.link_ports(&spec));
-            let (number, version, hold, drains) = (task.number, task.version, self.hold_of(task), self.drains(task, as_auth.is_some()));
+            let service = task.service.clone();
+            let spec = spec.cloned().unwrap_or_default().without_range();
+            let user = self.user_of(&service);
+            let volumes = self.volume_numbers(&spec);
+            let link_ports = self.link_ports(&spec);
+            let number = task.number;
+            let version = task.version;
+            let hold = self.hold_of(task);
+            let drains = self.drains(task, as_auth.is_some());
             let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();
             let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
-            let (lingers, follows, host, merges) = (self.lingers(task), self.line_of(task), task.host, self.filled_merges_of(task));
+            let lingers = self.lingers(task);
+            let follows = self.line_of(task);
+            let host = task.host;
+            let merges = self.filled_merges_of(task);
             let filled = self.filled_volumes(&spec);
             let had_data = self.volumes_with_data(&spec);
             let has_renamed_volume = spec.data().filter_map(|name| self.volume(name)).any(|volume| volume.former_names.is_some());
@@ -75,7 +84,8 @@ impl State {
     pub fn next_image(&self, task: &TaskRecord) -> Option<NextImage> {
         let service = self.services.get(&task.service)?;
         let image = |spec: &ServiceSpec| spec.container.as_ref().map(|container| container.image.clone());
-        let (next, new) = (service.spec(), image(service.spec())?);
+        let next = service.spec();
+        let new = image(service.spec())?;
         let is_replaced =
             task.wanted && task.version != service.version && service.roll == Rollout::InProgress && self.desired(service) > 0;
         // A volume that does not exist yet may still tie the service to this node, because another service that shares the volume may
@@ -185,7 +195,9 @@ impl State {
         let number = TaskNumber(self.last_task);
         let seen = TaskReport::pending(number);
         let (follows, host) = self.inherit(&name, node);
-        let (placed_ms, hands_over, removed) = (self.stamp_ms, None, None);
+        let placed_ms = self.stamp_ms;
+        let hands_over = None;
+        let removed = None;
         let record = TaskRecord {
             number,
             service: name,
@@ -220,7 +232,8 @@ impl State {
     pub(in crate::logic::state) fn give_up_task(&mut self, number: TaskNumber) {
         let Some(task) = self.tasks.get_mut(&number) else { return };
         task.wanted = false;
-        let (service, node) = (task.service.clone(), task.node);
+        let service = task.service.clone();
+        let node = task.node;
         self.give_up_run(&service, number, node);
     }
 
@@ -232,7 +245,8 @@ impl State {
         if !gone && (task.wanted || !task.seen.state.ended()) {
             return CommandOutcome::refused("stale", format!("task {} has not ended", number.0));
         }
-        let (service, node) = (task.service.clone(), task.node);
+        let service = task.service.clone();
+        let node = task.node;
         if self.allows(kinds::HOST_PATHS) {
             let has_host_paths = self.spec_of(task).is_some_and(|spec| spec.host_paths().next().is_some());
             self.services.get_mut(&service).into_iter().for_each(|service| service.last_node = has_host_paths.then_some(node));
@@ -254,9 +268,11 @@ impl State {
             let before = std::mem::replace(&mut task.seen, seen);
             task.started |= task.seen.state == TaskState::Running;
             let subject = format!("{}.{}", task.service, task.number.0);
-            let (ended, runs) =
-                (has_ended(&before, &task.seen), task.seen.state == TaskState::Running && before.state != TaskState::Running);
-            let (now, wanted, service) = (task.seen.clone(), task.wanted, task.service.clone());
+            let ended = has_ended(&before, &task.seen);
+            let runs = task.seen.state == TaskState::Running && before.state != TaskState::Running;
+            let now = task.seen.clone();
+            let wanted = task.wanted;
+            let service = task.service.clone();
             let version = task.version;
             self.addresses.iter_mut().for_each(|book| book.end_doubts(node, now.number));
             if task.has_run() {

@@ -121,7 +121,8 @@ fn hops(spec: &ServiceSpec) -> impl Iterator<Item = Hop<'_>> {
 
 /// Returns the names in `first`, and all names that can be reached from them by applying `next` any number of times.
 pub(super) fn reachable<T: Copy + Ord>(first: impl IntoIterator<Item = T>, next: impl Fn(T) -> Vec<T>) -> BTreeSet<T> {
-    let (mut found, mut open) = (BTreeSet::new(), Vec::from_iter(first));
+    let mut found = BTreeSet::new();
+    let mut open = Vec::from_iter(first);
     while let Some(name) = open.pop() {
         if found.insert(name) {
             open.extend(next(name));

@@ -119,7 +119,8 @@ impl State {
     }
 
     fn make_due(&mut self, name: &str, volume: &VolumeRecord, keeper: RepositoryLocation, is_planned: bool, turn: (u64, u32)) {
-        let (now, known) = (self.stamp_ms, self.open_repository(volume, &keeper));
+        let now = self.stamp_ms;
+        let known = self.open_repository(volume, &keeper);
         let failures = self.last_tried(volume).map_or(0, |last| last.failures);
         let new = self.new_repository(name, volume.number, keeper);
         let volumes = self.volumes.get_or_insert_default();
@@ -188,7 +189,8 @@ impl State {
     }
 
     pub(super) fn volume_copied(&mut self, number: u64, copy: CopyRecord) -> CommandOutcome {
-        let (now, has_history) = (self.stamp_ms, self.allows(kinds::HISTORY));
+        let now = self.stamp_ms;
+        let has_history = self.allows(kinds::HISTORY);
         // A restore may have found damage while this copy was being made.
         let sound = self.repository(number).filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
         let Some(volume) = sound.map(|repository| repository.volume) else { return CommandOutcome::Done };
@@ -249,7 +251,8 @@ impl State {
     /// Records that a copy or a restore failed. For a restore, `volume` is the number of the incomplete new volume, whose data is then
     /// deleted.
     pub(super) fn volume_copy_failed(&mut self, number: u64, volume: Option<u64>, why: String, is_full: bool) -> CommandOutcome {
-        let (now, prunes) = (self.stamp_ms, self.allows(kinds::PRUNING));
+        let now = self.stamp_ms;
+        let prunes = self.allows(kinds::PRUNING);
         let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
         let unfilled = volume.and_then(|volume| self.volumes.as_mut()?.given_up.get_mut(&volume)).filter(|new| new.copy.is_some());
         let mut name = unfilled.map(|new| {

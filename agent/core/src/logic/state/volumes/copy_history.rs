@@ -46,7 +46,8 @@ impl State {
 
     /// Called when a person has removed the volume with this number.
     pub(super) fn leave_copies(&mut self, volume: u64) {
-        let (now, has_history) = (self.stamp_ms, self.allows(kinds::HISTORY));
+        let now = self.stamp_ms;
+        let has_history = self.allows(kinds::HISTORY);
         for copies in self.change_repositories().filter(|copies| has_history && copies.volume == volume) {
             (copies.is_due, copies.is_over, copies.changed_ms, copies.held) = (false, copies.newest.is_none(), now, None);
             copies.waited_ms = None;
@@ -187,7 +188,8 @@ impl State {
 fn thin_out(copies: &mut Vec<EarlierCopy>, max: usize, now: u64, named: &BTreeSet<u64>) {
     while copies.len() > max {
         let gap = |at: &usize| {
-            let (before, after) = (copies[at - 1].at_ms, copies[at + 1].at_ms);
+            let before = copies[at - 1].at_ms;
+            let after = copies[at + 1].at_ms;
             (u128::from(after.saturating_sub(before)) << 20) / u128::from(now.saturating_sub(before).max(1))
         };
         let Some(at) = (1..copies.len() - 1).filter(|at| !named.contains(&copies[*at].at_ms)).min_by_key(gap) else { return };

@@ -39,7 +39,8 @@ impl State {
             let name = bounded(&name, NAME_BYTES_MAX);
             return CommandOutcome::refused("taken", format!("there is another volume {name}; `disco volume rm` puts it into the trash"));
         }
-        let (now, has_history) = (self.stamp_ms, self.allows(kinds::HISTORY));
+        let now = self.stamp_ms;
+        let has_history = self.allows(kinds::HISTORY);
         let restored_ms = at_ms.or(source.at_ms()).filter(|_| has_history);
         let began_with = (has_history && at_ms.is_none()).then_some(repository);
         if let Some(source) = self.change_repository(repository) {
@@ -90,7 +91,8 @@ impl State {
     }
 
     fn next_source(&self, new: &TrashedVolume) -> Option<(CopySource, u64)> {
-        let (tried, began_with) = (new.copy.clone()?, new.copy.as_ref()?.began_with?);
+        let tried = new.copy.clone()?;
+        let began_with = new.copy.as_ref()?.began_with?;
         let first = self.repository(began_with)?;
         // `LATEST` may be newer than the copy whose time it has.
         let before_ms = new.record.restored_ms? + u64::from(tried.snapshot == LATEST);

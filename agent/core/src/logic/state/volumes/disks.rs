@@ -43,7 +43,8 @@ impl State {
 
     /// The volume with this number, if it has a disk. It may be a given-up volume.
     pub(crate) fn disk_volume(&self, number: u64) -> Option<DiskVolume<'_>> {
-        let (disk, volumes) = (self.disk(number)?, self.volumes.as_ref()?);
+        let disk = self.disk(number)?;
+        let volumes = self.volumes.as_ref()?;
         match volumes.given_up.get(&number) {
             Some(old) => Some(DiskVolume { name: &old.name, volume: &old.record, disk, is_named: false }),
             None => self.volume_by_number(number).map(|(name, volume)| DiskVolume { name, volume, disk, is_named: true }),
@@ -118,7 +119,8 @@ impl State {
     pub(super) fn add_disk(&mut self, name: &str, number: u64, node: NodeId) {
         let (Some(gib), Some(zone)) = (self.declared_disk(name), self.disk_zone(node).map(str::to_owned)) else { return };
         let Some(at) = self.take_device(node) else { return };
-        let (step, since_ms) = (DiskStep::Create, self.stamp_ms);
+        let step = DiskStep::Create;
+        let since_ms = self.stamp_ms;
         let disk = DiskRecord { gib, zone, id: None, at, step, turn: 1, since_ms, is_formatted: false, moves_to: None };
         self.volumes.get_or_insert_default().disks.insert(number, disk);
     }
@@ -126,7 +128,8 @@ impl State {
     /// Uses up the next device name of the node's machine.
     fn take_device(&mut self, node: NodeId) -> Option<DiskAttachment> {
         let instance = self.instances.values_mut().find(|instance| instance.node == Some(node))?;
-        let (machine, site) = (instance.id.clone()?, instance.site.as_mut()?);
+        let machine = instance.id.clone()?;
+        let site = instance.site.as_mut()?;
         site.devices_used += 1;
         Some(DiskAttachment { machine, device: device_name(site.devices_used - 1) })
     }
@@ -148,7 +151,10 @@ impl State {
         use DiskStep::{Attach, Close, Create, Detach, Free, Open, Ready};
         let stale = || CommandOutcome::refused("stale", format!("disk {number} is in another step"));
         let Some(one) = self.disk_volume(number).filter(|one| one.disk.turn == turn) else { return stale() };
-        let (name, is_named, mut node, mut disk) = (one.name.to_owned(), one.is_named, one.volume.node, one.disk.clone());
+        let name = one.name.to_owned();
+        let is_named = one.is_named;
+        let mut node = one.volume.node;
+        let mut disk = one.disk.clone();
         disk.step = match (disk.step, change) {
             (Create, DiskChange::Created(id)) => {
                 disk.id = Some(bounded(&id, NAME_BYTES_MAX));
@@ -249,9 +255,11 @@ impl State {
         // In a restored cluster, a volume has no data until it is filled. Filling makes a new volume.
         let has_data = |volume: &VolumeRecord| self.disk(volume.number).is_some() || self.nodes.contains_key(&volume.node);
         for (name, volume) in self.volumes().filter(|(name, volume)| project.owns(name) && has_data(volume)) {
-            let (has, new) = (self.disk(volume.number).map(|disk| disk.gib), declared(name));
+            let has = self.disk(volume.number).map(|disk| disk.gib);
+            let new = declared(name);
             if new != has && new != self.declared_disk(name) && (new.is_some() || is_used(name)) {
-                let (short, has) = (project.short_name(name), has.map_or("no disk".into(), |gib| format!("a disk of {gib} GiB")));
+                let short = project.short_name(name);
+                let has = has.map_or("no disk".into(), |gib| format!("a disk of {gib} GiB"));
                 return Err(format!(
                     "volume `{short}` has {has}, and `disk` cannot change: declare a volume NEW, fill it with \
                      `disco volume backup {short}` and `disco volume restore {short} --as NEW`, then let the services use it"
@@ -278,7 +286,8 @@ impl State {
         // The lost entries may also have completed an import, after which services wrote to the disk.
         let is_arriving = |new: &&TrashedVolume| new.import.is_some() && !new.is_over && self.disk(new.record.number).is_some();
         for new in self.given_up_volumes().filter(is_arriving).cloned().collect::<Vec<_>>() {
-            let (name, number) = (new.name.clone(), new.record.number);
+            let name = new.name.clone();
+            let number = new.record.number;
             self.event(
                 "volume.not_restored",
                 &name,

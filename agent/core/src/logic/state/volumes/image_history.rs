@@ -92,7 +92,8 @@ impl State {
 
     /// Another service counts if it has run the present image of this one, or if this one is gone.
     fn first_newer_writer(&self, name: &str, old: &ServiceSpec, volume: &str) -> Option<&VolumeWriter> {
-        let (writers, image) = (self.volume(volume)?.writers.as_ref()?, old.image_fingerprint()?);
+        let writers = self.volume(volume)?.writers.as_ref()?;
+        let image = old.image_fingerprint()?;
         let mut later = writers.iter().skip(position(writers, name, image).unwrap_or(0));
         let is_alike =
             |writer: &VolumeWriter| self.services.get(name).is_none_or(|service| service.spec().image_fingerprint() == Some(writer.image));

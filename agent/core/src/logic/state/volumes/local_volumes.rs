@@ -91,7 +91,8 @@ impl State {
             {
                 return Err(format!("{what}, because their folders overlap: give its options to `{}` instead", short(into)));
             }
-            let (here, there) = (nodes[from.as_str()], nodes.get(into.as_str()).copied());
+            let here = nodes[from.as_str()];
+            let there = nodes.get(into.as_str()).copied();
             if let Some(there) = there.filter(|there| *there != here).map(name_of) {
                 return Err(format!("{what}, which is on another node: first run `disco volume move {} {there}`", short(from)));
             }
@@ -106,7 +107,10 @@ impl State {
             let Some(home) = donor.or_else(|| placed.next().map(|(_, node)| node)) else { continue };
             let is_implied = donor.is_some() || local_files(spec).any(|files| files.part.is_some());
             if let Some((data, there)) = placed.find(|(_, node)| *node != home).filter(|_| is_implied) {
-                let (name, data, home, there) = (short(name), short(data), name_of(home), name_of(there));
+                let name = short(name);
+                let data = short(data);
+                let home = name_of(home);
+                let there = name_of(there);
                 return Err(format!(
                     "service `{name}` has data on {home}, but its volume `{data}` is on {there}: `disco volume move` brings them to one \
                      node. A file or folder beside cluster.js needs no volume if all services mount it with `:ro`"
@@ -124,7 +128,8 @@ impl State {
 
     /// Call it before the declaration's services are set. Returns the services that used the merged volumes.
     pub(in crate::logic::state) fn begin_merges(&mut self, project: &ProjectName, declaration: &Declaration) -> Vec<String> {
-        let (merges, mut local) = (self.merges_for(project, declaration), self.local_volumes(project));
+        let merges = self.merges_for(project, declaration);
+        let mut local = self.local_volumes(project);
         local.extend(declaration.services.values().flat_map(roots));
         if let Some(recorded) = self.script_mut(project).and_then(|script| script.local_volumes.as_mut()) {
             *recorded = local;

@@ -65,7 +65,8 @@ impl State {
         if let Some((folder, _)) = all.iter().find(|(name, _)| name.starts_with('/')) {
             return CommandOutcome::refused("invalid", format!("its services write to {folder}, a bind mount, which cannot move"));
         }
-        let (now, is_filled) = (self.stamp_ms, self.filled_mark());
+        let now = self.stamp_ms;
+        let is_filled = self.filled_mark();
         let volumes = self.volumes.get_or_insert_default();
         if volumes.given_up.len() + all.len() > volumes_max || volumes.repositories.len() + all.len() > repositories_max {
             return CommandOutcome::refused(
@@ -75,7 +76,8 @@ impl State {
         }
         let mut parts = Vec::new();
         for (name, old) in all {
-            let (new, repository) = (volumes.last + 1, volumes.last + 2);
+            let new = volumes.last + 1;
+            let repository = volumes.last + 2;
             volumes.last = repository;
             let arriving =
                 TrashedVolume::new(name.clone(), VolumeRecord { node: to, number: new, is_filled, restored_ms: None, ..old }, now);

@@ -105,7 +105,8 @@ impl State {
     /// Names the data of a node for which `holds_data` is true.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
         let aside = self.kept_aside_on(node).map(|old| format!("{}.{} (may be newer than its backup)", old.name, old.record.number));
-        let (mut volumes, mut bytes) = (Vec::new(), 0);
+        let mut volumes = Vec::new();
+        let mut bytes = 0;
         for text in self.volumes_on(node).map(|name| self.volume_text(name)).chain(aside) {
             // The rest would be cut off, and each text takes a look at all services.
             let is_last = bytes > EVENT_TEXT_BYTES_MAX;

@@ -108,7 +108,8 @@ impl State {
             return CommandOutcome::refused("stale", "no backup may be deleted".into());
         };
         let name = self.repository(number).map(|copies| copies.volume_name().to_owned()).unwrap_or_default();
-        let (node, newest) = (self.nodes.get(&node).map_or("", |node| &node.name), utc(spare[spare.len() - 1].at_ms));
+        let node = self.nodes.get(&node).map_or("", |node| &node.name);
+        let newest = utc(spare[spare.len() - 1].at_ms);
         let text = format!("those up to {newest}, because the disk of {node} is short of room");
         self.unlist(number, &spare);
         self.event("volume.copies_deleted", &name, &text);

@@ -41,7 +41,8 @@ impl State {
     /// The folders of other services that overlap with those of this one. Services that ask for different labels are apart on purpose.
     pub(crate) fn shared_folders<'a>(&self, declaration: &'a Declaration, name: &str) -> Vec<SharedFolder<'a>> {
         let spec = &declaration.services[name];
-        let (home, mut found) = (self.home(name, spec), Vec::new());
+        let home = self.home(name, spec);
+        let mut found = Vec::new();
         let may_meet = |other: &ServiceSpec| spec.labels.is_empty() || other.labels.is_empty() || spec.labels == other.labels;
         for (writer, other) in declaration.services.iter().filter(|(writer, other)| *writer != name && may_meet(other)) {
             for (path, _) in folders(other).filter(|(path, is_written)| *is_written && !folders(spec).any(|own| own == (*path, true))) {

@@ -21,7 +21,8 @@ impl State {
     /// Replaces the tasks whose volumes were resized. Finished jobs do not run again. `before` is the result of `volume_sizes`
     /// from before the change.
     pub(in crate::logic::state) fn replace_resized(&mut self, before: &BTreeMap<String, u64>) {
-        let (now, mut services) = (self.volume_sizes(), BTreeSet::new());
+        let now = self.volume_sizes();
+        let mut services = BTreeSet::new();
         for task in self.tasks.values_mut().filter(|task| task.wanted && task.seen.state != TaskState::Exited) {
             let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
             if spec.is_some_and(|spec| spec.data().any(|name| before.get(name) != now.get(name))) {

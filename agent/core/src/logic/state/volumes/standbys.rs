@@ -59,7 +59,8 @@ impl State {
             self.end_standby(volume);
             let volumes = self.volumes.get_or_insert_default();
             volumes.last += 1;
-            let (number, changed_ms) = (volumes.last, self.stamp_ms);
+            let number = volumes.last;
+            let changed_ms = self.stamp_ms;
             let standby = StandbyCopy { number, node, name, snapshot: None, failures, problem: String::new(), changed_ms };
             volumes.standbys.get_or_insert_default().insert(volume, standby);
         }

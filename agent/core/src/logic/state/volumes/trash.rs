@@ -130,7 +130,8 @@ impl State {
                 format!("this data of volume {name} is on a node, but the volume now has a `disk`: {remedy}"),
             );
         }
-        let (present, restored_ms) = (self.volume(&name).map(|present| present.number), import.and(record.restored_ms));
+        let present = self.volume(&name).map(|present| present.number);
+        let restored_ms = import.and(record.restored_ms);
         // Imported data may come from any image that has run so far.
         if let Some(present) = self.volume(&name).filter(|_| import.is_some()) {
             record.writers = writers_until(present, restored_ms.unwrap_or(u64::MAX));
@@ -188,7 +189,8 @@ impl State {
             self.check_takes_disks(node, 1).map_err(|why| CommandOutcome::refused("invalid", why))?;
         }
         self.open_project(&project)?;
-        let (since_ms, is_filled) = (self.stamp_ms, self.filled_mark());
+        let since_ms = self.stamp_ms;
+        let is_filled = self.filled_mark();
         let volumes = self.volumes.get_or_insert_default();
         if volumes.by_name.len().max(volumes.given_up.len()) >= volumes_max {
             return Err(CommandOutcome::refused("limit", self.too_many_volumes()));

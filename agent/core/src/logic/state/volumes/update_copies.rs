@@ -101,7 +101,8 @@ impl State {
                     true => copy.earlier.or(copy.copy),
                     false => copy.copy.filter(|_| goes_back),
                 });
-                let (step, is_promised) = (UpdateCopyStep::Asked(self.stamp_ms), prospect == UpdateCopyPlan::Promised);
+                let step = UpdateCopyStep::Asked(self.stamp_ms);
+                let is_promised = prospect == UpdateCopyPlan::Promised;
                 copies.retain(|copy| copy.volume != volume);
                 copies.push(UpdateCopy { volume: volume.to_owned(), step, is_promised, copy: None, earlier });
             }

@@ -137,14 +137,16 @@ impl SwitchNamespace {
     pub(super) fn make(folder: &Path, own: Ipv4Address, host: IpAddr) -> io::Result<SwitchNamespace> {
         remove(folder);
         let network = on_own_thread(|| syscall::new_network_namespace().and_then(|()| File::open("/proc/thread-self/ns/net")))?;
-        let (id, [first, second, ..]) = (RandomState::new().hash_one(folder), own.ip().octets());
+        let id = RandomState::new().hash_one(folder);
+        let [first, second, ..] = own.ip().octets();
         let numbers = BLOCKS.end as u16..=u16::MAX;
         // Begin anywhere, so that a new switch does not meet rules that a killed node has left.
         let numbers = numbers.clone().cycle().skip(id as usize % numbers.len()).take(numbers.len());
         let link =
             HostInterface::connect(&network, [first, second], numbers, host).map_err(|error| io::Error::other(String::from(error)))?;
         let has_tun = inside(&network, || set_up(link, own))?;
-        let (uplink, has_ipv6) = ((link.address.into(), index_of(&name_of(link.number))?), link.address_6.is_some());
+        let uplink = (link.address.into(), index_of(&name_of(link.number))?);
+        let has_ipv6 = link.address_6.is_some();
         let record = Record { id, folder: fs::metadata(folder)?.ino(), boot: process::boot()?, uplink, has_ipv6, has_tun, own };
         record.write(folder)?;
         let keep = || {
@@ -197,7 +199,8 @@ impl SwitchNamespace {
 
     /// Connects the network `container`, in place of any earlier connection. `pid` makes the name of the interface unique.
     pub(super) fn plug_in(&self, container: &File, pid: u32, address: Ipv4Address, options: &NetworkOptions) -> io::Result<()> {
-        let (name, address_6) = (format!("{}{pid}", if options.internal { INTERNAL } else { TASKS }), self.address_6(address));
+        let name = format!("{}{pid}", if options.internal { INTERNAL } else { TASKS });
+        let address_6 = self.address_6(address);
         if address_6.is_some() && options.mtu.is_some_and(|mtu| mtu < MTU_MIN_6) {
             return Err(io::Error::other(format!("this node uses IPv6, so `mtu` must be at least {MTU_MIN_6}")));
         }

@@ -64,7 +64,8 @@ type SwitchProblem = Arc<Mutex<Option<String>>>;
 impl SharedSwitch {
     /// `folder`: the runner's.
     pub(crate) fn find(folder: PathBuf) -> SharedSwitch {
-        let (frame, trouble) = (SwitchNamespace::find(&folder), SwitchProblem::default());
+        let frame = SwitchNamespace::find(&folder);
+        let trouble = SwitchProblem::default();
         let switch = Switch { folder, is_inherited: frame.is_some(), frame, trouble: trouble.clone(), ..Switch::default() };
         SharedSwitch(Arc::new(Mutex::new(switch)), trouble)
     }
@@ -211,7 +212,8 @@ impl Switch {
             }
         }
         let lead = |port: &ForwardedPort| {
-            let (address, callers) = (port.at.ip().into(), AllowedSources::Everybody);
+            let address = port.at.ip().into();
+            let callers = AllowedSources::Everybody;
             let door = PortMapping { address, port: port.public.number, udp: port.public.udp, inside: port.port, callers };
             Some((door, order.table.members.get(&port.target)?.takers.clone()))
         };

@@ -38,7 +38,8 @@ impl Policy {
     /// # Errors
     /// The order has an address where it may not be. The sender has fewer rights than the runner, so this is checked.
     pub(super) fn new(order: &SwitchOrder) -> Result<Policy, String> {
-        let (mut policy, members) = (Policy { own: order.table.own, ..Policy::default() }, &order.table.members);
+        let mut policy = Policy { own: order.table.own, ..Policy::default() };
+        let members = &order.table.members;
         let mut networks: BTreeMap<&str, BTreeSet<Ipv4Address>> = BTreeMap::new();
         for (name, member) in members {
             policy.check(member).map_err(|address| format!("{address} cannot be an address of the service {name}"))?;

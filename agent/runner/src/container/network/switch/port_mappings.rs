@@ -80,7 +80,8 @@ fn at_switch(leads: &[PortForward]) -> Vec<PortForward> {
             IpAddr::V4(address) => address.to_bits(),
             IpAddr::V6(address) => address.to_bits() as u32,
         };
-        let (first, owner) = (door.port.wrapping_add((bits.wrapping_mul(0x9e37_79b9) >> 16) as u16), (door.address, door.port));
+        let first = door.port.wrapping_add((bits.wrapping_mul(0x9e37_79b9) >> 16) as u16);
+        let owner = (door.address, door.port);
         let port = (first.max(1)..=u16::MAX).chain(1..first).find(|port| *owners.entry(*port).or_insert(owner) == owner);
         (PortMapping { port: port.unwrap_or_default(), ..*door }, tasks.clone())
     };

@@ -77,7 +77,8 @@ pub(super) fn follow(policy: &Policy) -> io::Result<()> {
 }
 
 fn first_packets(policy: &Policy) -> Vec<Message> {
-    let (mut changes, mut services) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut services = Vec::new();
     for (number, (blocks, takers)) in policy.balanced.iter().enumerate() {
         let name = format!("service-{number}");
         changes.extend(branch(&name, in_turn(&rule(), takers).map(|(rule, taker)| rule.lead_to(taker.ip())).collect()));

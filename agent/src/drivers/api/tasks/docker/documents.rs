@@ -126,7 +126,8 @@ impl Container {
     }
 
     pub(super) fn details(&self) -> Value {
-        let (view, since) = (&self.view, rfc3339(self.view.placed_ms));
+        let view = &self.view;
+        let since = rfc3339(self.view.placed_ms);
         let mut state = json!({
             "Status": self.state(), "Running": self.runs(), "Paused": false, "Restarting": self.state() == "restarting", "Dead": false,
             "OOMKilled": false, "Pid": view.seen.pid, "ExitCode": self.exit_code(), "Error": "", "StartedAt": since, "FinishedAt": NEVER,

@@ -98,7 +98,8 @@ impl DockerApi {
         if let Some(all) = last.upgrade() {
             return Ok(all);
         }
-        let (read, asked) = (v1::ReadRequest { stale: false, query: Some(Query::Containers(v1::Done {})) }, Instant::now());
+        let read = v1::ReadRequest { stale: false, query: Some(Query::Containers(v1::Done {})) };
+        let asked = Instant::now();
         let reply = self.api.settle(Principal::Task(self.api.node, self.task), Wire::Read(read)).await?;
         let Reply::Read(v1::ReadReply { result: Some(Found::Containers(bytes)), .. }) = reply else { return Err(wrong_reply()) };
         let views: Vec<ContainerView> = codec::decode(&bytes).map_err(|_| wrong_reply())?;

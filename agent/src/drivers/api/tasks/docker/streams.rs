@@ -23,7 +23,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Compares the tasks each second. There are no past events.
 pub(super) async fn events(docker: DockerApi, given: &Parameters) -> Result<Response<Chunks>, Status> {
-    let (filters, until_ms) = (Filters::read(given, &["type", "event", "container", "label"])?, time_ms(given, "until"));
+    let filters = Filters::read(given, &["type", "event", "container", "label"])?;
+    let until_ms = time_ms(given, "until");
     let first = docker.containers().await?.to_vec();
     let next = move |(docker, filters, before): (DockerApi, Filters, Vec<Container>)| async move {
         while until_ms.is_none_or(|until| wall_ms() < until) {
@@ -67,7 +68,8 @@ fn changes<'a>(before: &'a [Container], now: &'a [Container]) -> Vec<(&'a Contai
 }
 
 fn event(one: &Container, action: &str) -> Value {
-    let (mut attributes, now) = (one.labels.clone(), wall_ms());
+    let mut attributes = one.labels.clone();
+    let now = wall_ms();
     attributes.extend([("name".to_owned(), json!(one.name)), ("image".to_owned(), json!(one.view.image.name))]);
     attributes.extend((action == "die").then(|| ("exitCode".to_owned(), json!(one.exit_code().to_string()))));
     json!({
@@ -80,13 +82,17 @@ fn event(one: &Container, action: &str) -> Value {
 pub(super) async fn logs(api: &Arc<Api>, one: &Container, given: &Parameters) -> Result<Response<Chunks>, Status> {
     let tail = given.get("tail").and_then(|tail| tail.parse::<u32>().ok());
     let since_ms = if tail == Some(0) { wall_ms() } else { time_ms(given, "since").unwrap_or(0) };
-    let (service, task, follow) = (one.view.service.clone(), one.task(), is_set(given, "follow"));
+    let service = one.view.service.clone();
+    let task = one.task();
+    let follow = is_set(given, "follow");
     let request = v1::LogsRequest { service, task, follow, since_ms, tail: tail.unwrap_or(0), ..Default::default() };
     let lines = match one.view.node == api.node {
         true => logs::here(api, &request).await?,
         false => logs::merged(api.clone(), Principal::Admin, request).await?,
     };
-    let (has_times, until_ms, is_wanted) = (is_set(given, "timestamps"), time_ms(given, "until"), is_set(given, "stdout"));
+    let has_times = is_set(given, "timestamps");
+    let until_ms = time_ms(given, "until");
+    let is_wanted = is_set(given, "stdout");
     let frame = move |line: v1::LogLine| {
         let time = if has_times { rfc3339(line.at_ms) + " " } else { String::new() };
         let text = [time.as_bytes(), line.text.strip_suffix(b"\n").unwrap_or(&line.text), b"\n"].concat();

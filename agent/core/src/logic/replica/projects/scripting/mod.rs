@@ -142,7 +142,8 @@ impl HookScheduler {
 
     fn call_hook(&mut self, at: usize, hook: ScriptHook, state: &State, now: u64, outbox: &mut Outbox) {
         let timetable = &self.timetables[at];
-        let (project, modules) = (timetable.project.clone(), timetable.loaded.clone().unwrap_or_default());
+        let project = timetable.project.clone();
+        let modules = timetable.loaded.clone().unwrap_or_default();
         let term = timetable.term_over.or(self.term).unwrap_or(0);
         let id = self.call_script(project, modules, term, hook.clone(), state, outbox);
         self.timetables[at].running = Some(RunningHook { id, since: now, request: hook });

@@ -174,7 +174,8 @@ impl Replica {
     }
 
     fn plan_of(&self, question: &ScriptQuery, set: &ModuleSet, report: ScriptReport) -> ApplyPlan {
-        let (state, project) = (&self.state, &question.project);
+        let state = &self.state;
+        let project = &question.project;
         let declared = report.declared.unwrap_or_default();
         let local_images: Vec<String> = declared.local_images().into_iter().collect();
         let local_files = missing_files(project, &declared, state);

@@ -176,7 +176,8 @@ impl HookScheduler {
 
     /// Returns `configure` or `leader` if one of them is due now. These two hooks run before all queued calls.
     pub(super) fn due_once(&self, timetable: &HookTimetable, state: &State, now: u64) -> Option<ScriptHook> {
-        let (term, set) = (self.term?, timetable.loaded.as_ref()?);
+        let term = self.term?;
+        let set = timetable.loaded.as_ref()?;
         if now < timetable.retry_at {
             return None;
         }
@@ -265,7 +266,8 @@ impl Replica {
     }
 
     fn declare(&mut self, timetable: &mut HookTimetable, version: u64, declaration: Declaration) {
-        let (bytes, most) = (codec::encoded_len(&declaration), self.state.capacity().declaration_bytes);
+        let bytes = codec::encoded_len(&declaration);
+        let most = self.state.capacity().declaration_bytes;
         if bytes > most {
             // The declaration is too large for the log. The proposal would be refused and repeated, but the user would not see why. So
             // report the error here.
